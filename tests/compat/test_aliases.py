@@ -62,12 +62,12 @@ def python(tmp_path):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_import(python, case):
+def test_moved_module_is_importable_by_its_old_name(python, case):
     result = python("-c", CASES[case])
     assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize("module", ["app.old", "app.older", "app.kept", "app.old_tools", "app.flat", "app.flat.disk"])
-def test_run_as_main(python, module):
+def test_moved_module_runs_as_main_by_its_old_name(python, module):
     result = python("-m", module, "--flag")
     assert result.stdout == "ran ['--flag']\n", result.stderr

@@ -64,26 +64,26 @@ def wait_until(condition):
         "drain n --router=http://user:{password}@{address}",
     ],
 )
-def test_failing_command(command, refusing_address, tmp_path):
+def test_failing_command_does_not_print_the_password(command, refusing_address, tmp_path):
     result = run(command.format(password=PASSWORD, address=refusing_address, tmp=tmp_path))
     assert result.returncode != 0
     assert any(part in result.stdout + result.stderr for part in (refusing_address, "***", "master", "--directry"))
 
 
-def test_doctor_on_success(redis_address):
+def test_successful_doctor_does_not_print_the_password(redis_address):
     rows = json.loads(run(f"{DOCTOR} --json --directory=redis://:{PASSWORD}@{redis_address}?socket_timeout=30").stdout)
     assert f"redis://***@{redis_address}" in str(rows)
     assert "0 nodes" in str(rows)
 
 
 @pytest.mark.slow
-def test_benchmark_on_success(redis_address):
+def test_successful_benchmark_does_not_print_the_password(redis_address):
     url = f"redis://:{PASSWORD}@{redis_address}?socket_timeout=30"
     assert redis_address in run(f"bench directory --json --blocks=10000 --nodes=2 --against={url}").stdout
 
 
 @pytest.mark.parametrize("password", [PASSWORD, PASSWORD + "x"], ids=["accepted", "rejected"])
-def test_running_cluster(password, redis_address, tmp_path, capfd):
+def test_running_cluster_never_shows_the_password(password, redis_address, tmp_path, capfd):
     url = f"redis://:{password}@{redis_address}"
     daemon = Daemon("n", tmp_path, url, "--log-level=debug")
     try:

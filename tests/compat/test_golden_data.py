@@ -22,12 +22,12 @@ def release(request):
 
 
 @pytest.mark.parametrize("engine", golden.ENGINES)
-def test_block_keys(release, engine):
+def test_block_keys_equal_those_of_each_release(release, engine):
     worker = golden.load_worker(engine)
     assert golden.describe_identity(worker.layout, worker.fingerprint) == snapshots.load("keys", release)[engine]
 
 
-def test_namespace_label():
+def test_namespace_label_is_unchanged():
     assert namespace_label(golden.NAMESPACE) == "c27a50c5"
 
 
@@ -65,7 +65,7 @@ def test_client_restores_blocks(tmp_path, release, tier):
 
 
 @pytest.mark.parametrize("engine", golden.ENGINES)
-def test_disk_records(release, engine):
+def test_released_disk_records_are_read(release, engine):
     data = (snapshots.RELEASED / release / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
     records = list(read_records(data))
     keys = golden.compute_keys(engine)
@@ -75,7 +75,7 @@ def test_disk_records(release, engine):
     assert b"".join(record.packed() for record in records) == data
 
 
-async def test_redis_entries(tmp_path, release):
+async def test_released_redis_entries_are_read(tmp_path, release):
     async with contextlib.AsyncExitStack() as stack:
         url = SingleRig(tmp_path, stack).url
         golden.restore_redis(url, snapshots.load("redis", release))

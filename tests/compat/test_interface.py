@@ -51,7 +51,7 @@ def covers(entry, name):
 
 
 @each_release
-def test_python_names(observed, release):
+def test_released_python_names_keep_working(observed, release):
     tables = snapshots.load_dissolved()
     dissolved = [entry for later in snapshots.RELEASES[snapshots.RELEASES.index(release) :] for entry in tables[later]]
     broken = find_broken_names(release, observed["python"])
@@ -78,7 +78,7 @@ def test_replacements_and_alias_targets_exist(observed):
 
 
 @each_release
-def test_commands_flags_and_variables(observed, release):
+def test_released_commands_flags_and_variables_keep_working(observed, release):
     parsed = observed["options"][release]
     assert_none(
         change
@@ -89,25 +89,25 @@ def test_commands_flags_and_variables(observed, release):
     )
 
 
-def test_variables_without_a_flag():
+def test_released_variables_without_a_flag_keep_working():
     assert native_allowed({"KVFERRY_NATIVE": "on"})
     assert not native_allowed({"KVFERRY_NATIVE": "off"})
     assert native_required({"KVFERRY_REQUIRE_CORE": "1"})
 
 
 @pytest.mark.parametrize("flag", ["-V", "--version", "-h", "--help", "help"])
-def test_top_level_flags(flag, capsys):
+def test_help_and_version_flags_keep_working(flag, capsys):
     assert main([flag]) == 0
     assert ("daemon" if "h" in flag else f"kvferry {__version__}") in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("release", "section"), SNAPSHOTS)
-def test_snapshot(observed, release, section):
+def test_interface_is_compatible_with_each_released_snapshot(observed, release, section):
     assert_none(snapshots.find_changes(snapshots.load(section, release), observed[section]))
 
 
 @pytest.mark.parametrize("mode", routes.ROUTES)
-def test_http_routes(mode):
+def test_released_http_routes_keep_working(mode):
     current = routes.describe_routes(mode)
     for release in snapshots.RELEASES:
         released = {name: route for name, route in snapshots.load("routes", release).items() if name.startswith(mode)}
@@ -129,5 +129,5 @@ def test_http_routes(mode):
         ("", False),
     ],
 )
-def test_signature_comparison(new, compatible):
+def test_signature_comparison_detects_incompatible_changes(new, compatible):
     assert python_api.is_compatible("(a, b=, *, c)", new) == compatible

@@ -41,7 +41,7 @@ def hybrid(open_store, release):
 
 
 @pytest.mark.parametrize("case", stores.VALUE_CLIENTS)
-def test_values(open_store, case):
+def test_released_values_are_read(open_store, case):
     keys = list(stores.VALUE_SIZES)
     with stores.open_values(open_store(f"values-{case}"), case) as client:
         wait_until(lambda: None not in client.lookup_values(keys))
@@ -64,13 +64,13 @@ def test_mooncake_values_are_read_and_removed_by_tenant(open_store):
 
 
 @pytest.mark.parametrize("release", snapshots.list_releases("disk_indexes.json"))
-def test_disk_indexes_mean_what_they_meant(release):
+def test_released_disk_indexes_keep_their_meaning(release):
     assert stores.describe_indexes(snapshots.RELEASED / release) == snapshots.load("disk_indexes", release)
 
 
 @pytest.mark.parametrize("case", stores.SHARED_SPECS)
 @pytest.mark.parametrize(("tier", "num_tokens"), [("disk", len(stores.TOKENS)), ("objects", 32)])
-def test_shared_pools(open_store, case, tier, num_tokens):
+def test_released_shared_pools_are_read(open_store, case, tier, num_tokens):
     sidecar = open_store(case, tier)
     with contextlib.ExitStack() as stack:
         for rank in reversed(range(stores.SHARED_SPECS[case].tp_size)):
@@ -97,7 +97,7 @@ def test_tail_is_evicted_with_its_prefix(hybrid):
     assert engine.worker.probe(chain + tail) == [False] * 7
 
 
-def test_pins(hybrid, release):
+def test_released_pins_are_restored(hybrid, release):
     engine, ((chain, tail), *_) = hybrid
     prefixes = snapshots.load("hybrid", release)["prefixes"]
     assert sorted(str(pin) for _, pin in prefixes.values()) == ["None", "hard", "soft"]

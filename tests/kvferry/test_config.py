@@ -27,7 +27,7 @@ from kvferry.types import Path as DataPath
 DAEMON = DaemonConfig(node="n", socket_dir=Path("/s"), directory="unix:/d")
 
 
-def test_flags_beat_variables_beat_defaults() -> None:
+def test_flags_override_variables_which_override_defaults() -> None:
     config = parse(UpConfig, ["--prefill", "2"], {"KVFERRY_PREFILL": "3", "KVFERRY_DECODE": "4"}, prog="kvferry up")
     assert (config.prefill, config.decode, config.port) == (2, 4, 8000)
 
@@ -46,7 +46,7 @@ def test_kubernetes_variable_of_a_service_named_kvferry_is_no_port() -> None:
         parse(RouterConfig, [], {"KVFERRY_PORT": "http://"}, prog="kvferry router")
 
 
-def test_no_variable_of_ours_beats_a_default_that_a_child_is_to_have() -> None:
+def test_child_process_inherits_no_variable_that_overrides_its_defaults() -> None:
     ours = {
         "KVFERRY_VERIFY": "off",
         "KVFERRY_DISK_DIR": "/d",
@@ -60,7 +60,7 @@ def test_no_variable_of_ours_beats_a_default_that_a_child_is_to_have() -> None:
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7300", "[::]:0"])
-def test_an_address_that_stands_for_all_of_ours_is_not_announced(listen: str) -> None:
+def test_wildcard_address_is_not_announced(listen: str) -> None:
     with pytest.raises(ConfigError, match="--data-advertise"):
         require_reachable("--data-listen", listen, "")
     require_reachable("--data-listen", listen, "here:7300")
@@ -69,7 +69,7 @@ def test_an_address_that_stands_for_all_of_ours_is_not_announced(listen: str) ->
 
 
 @pytest.mark.parametrize("url", ["2", "ftp://p", "http://", "http://p:70000", "http://user:word@p"])
-def test_what_is_no_url_of_a_server_is_refused(url: str) -> None:
+def test_invalid_server_url_is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="--prefill cannot be"):
         parse(RouterConfig, [f"--prefill={url}"], {}, prog="kvferry router")
 
@@ -106,7 +106,7 @@ def test_arguments_rebuild_the_config(path: PathPolicy, size: int, arena: Path |
         ("allow=tcp, shm", [DataPath.TCP, DataPath.SHM]),
     ],
 )
-def test_path_policies(text: str, paths: list[DataPath]) -> None:
+def test_path_policies_are_parsed(text: str, paths: list[DataPath]) -> None:
     assert PathPolicy.parse(text) == PathPolicy(tuple(paths))
 
 
@@ -114,13 +114,13 @@ def test_path_policies(text: str, paths: list[DataPath]) -> None:
     "text",
     ["", "staged", "shm,tcp", "=shm", "require", "require=", "require=shm,tcp", "deny=tcp", "allow=tcp,roce"],
 )
-def test_what_is_no_path_policy(text: str) -> None:
+def test_invalid_path_policy_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="require=PATH"):
         PathPolicy.parse(text)
 
 
 @given(POLICIES)
-def test_a_path_policy_is_read_as_it_is_shown(policy: PathPolicy) -> None:
+def test_path_policy_round_trips_through_text(policy: PathPolicy) -> None:
     assert PathPolicy.parse(str(policy)) == policy
 
 
@@ -137,7 +137,7 @@ def test_a_path_policy_is_read_as_it_is_shown(policy: PathPolicy) -> None:
         ("1 TiB", 1 << 40),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_are_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
@@ -150,14 +150,14 @@ def test_sizes(text: str, size: int) -> None:
         (["--die-with-parent=perhaps"], {}, ["--die-with-parent", "perhaps"]),
     ],
 )
-def test_mistakes_name_their_source(arguments: list[str], variables: dict[str, str], named: list[str]) -> None:
+def test_errors_name_the_source_of_the_setting(arguments: list[str], variables: dict[str, str], named: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
         parse(DaemonConfig, [*to_arguments(DAEMON), *arguments], variables, prog="kvferry daemon")
     for part in named:
         assert part in str(caught.value)
 
 
-def test_a_list_reaches_another_process_whole() -> None:
+def test_a_list_round_trips_to_a_child_process() -> None:
     quotas = (Quota.parse("acme=2GiB"), Quota.parse("dev=10%"))
     weights = (Bandwidth.parse("acme=3"), Bandwidth.parse("dev=0.5"))
     config = replace(DAEMON, quota=quotas, bandwidth=weights)
@@ -166,17 +166,17 @@ def test_a_list_reaches_another_process_whole() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["acme", "acme=", "acme=0", "acme=-1", "acme=inf", "acme=nan", "acme=much"])
-def test_a_weight_is_a_number_above_0(wrong: str) -> None:
+def test_a_weight_must_be_positive(wrong: str) -> None:
     with pytest.raises(ConfigError, match="--bandwidth"):
         parse(DaemonConfig, [*to_arguments(DAEMON), f"--bandwidth={wrong}"], {}, prog="kvferry daemon")
 
 
-def test_a_required_option_is_asked_for() -> None:
+def test_a_missing_required_option_is_named() -> None:
     with pytest.raises(ConfigError, match="--role"):
         parse(WorkerConfig, [], {}, prog="kvferry worker")
 
 
-def test_what_is_on_or_off_leaves_the_next_word_to_the_command() -> None:
+def test_boolean_flag_does_not_consume_a_positional_argument() -> None:
     def read(*argv: str) -> DrainConfig:
         return parse(DrainConfig, argv, {}, prog="kvferry drain")
 

@@ -12,25 +12,25 @@ from kvferry.types import Path
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_every_reason_has_its_leaf(reason: Reason) -> None:
+def test_every_reason_has_an_error_class(reason: Reason) -> None:
     assert error_class(reason).reason is reason
 
 
-def test_the_drawn_tree_is_the_tree() -> None:
+def test_documented_error_hierarchy_matches_the_classes() -> None:
     drawn = re.findall(r"── (\w+Error)|^    (KvferryError)$", errors.__doc__ or "", re.MULTILINE)
     names = {name or root for name, root in drawn}
     classes = {name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, KvferryError)}
     assert names == classes
 
 
-def test_a_message_says_it_all() -> None:
+def test_message_has_the_stage_peer_path_cause_and_hint() -> None:
     where = Where(stage=Stage.HANDOFF, peer="decode-0@12ab", path=Path.TCP)
     error = errors.PeerUnavailableError("pages were not taken", where=where, why="connection closed", hint="Retry.")
     assert str(error) == "pages were not taken [stage=handoff peer=decode-0@12ab path=tcp]: connection closed. Retry."
     assert str(errors.InternalError("odd")) == "odd"
 
 
-def test_what_only_a_later_version_knows_is_read_as_something_else() -> None:
+def test_unknown_stage_and_reason_of_a_later_version_get_fallback_values() -> None:
     assert read_stage("handoff") is Stage.HANDOFF
     assert read_stage("teleport") is None
     assert read_reason("teleport") is Reason.PROTOCOL

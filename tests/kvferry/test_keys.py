@@ -14,7 +14,7 @@ TOKENS = st.lists(st.integers(0, 2**32 - 1), max_size=80)
 
 
 @given(TOKENS, TOKENS, st.integers(1, 20))
-def test_keys_agree_exactly_as_far_as_the_tokens_do(ours: list[int], theirs: list[int], block_tokens: int) -> None:
+def test_keys_match_exactly_as_far_as_the_tokens_do(ours: list[int], theirs: list[int], block_tokens: int) -> None:
     common = 0
     while common < min(len(ours), len(theirs)) and ours[common] == theirs[common]:
         common += 1
@@ -31,7 +31,7 @@ def test_namespaces_never_match(one: str, other: str, tokens: list[int]) -> None
     assert bool(set(a) & set(b)) == (one == other)
 
 
-def test_every_field_of_the_fingerprint_counts() -> None:
+def test_every_field_of_the_fingerprint_changes_the_keys() -> None:
     tokens = list(range(8))
     keys = block_keys(Namespace(""), MODEL, 4, tokens)
     for field in fields(Fingerprint):
@@ -49,5 +49,5 @@ def test_block_sizes_and_extra_keys_never_match() -> None:
     assert len(plain) == 4, "equal blocks at other places have other keys"
 
 
-def test_fingerprint_survives_its_json() -> None:
+def test_fingerprint_round_trips_through_json() -> None:
     assert Fingerprint.from_json(MODEL.to_json()) == MODEL

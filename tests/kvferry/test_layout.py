@@ -28,7 +28,7 @@ LAYOUTS = st.builds(
 
 
 @given(LAYOUTS, st.data())
-def test_pages_lie_where_an_array_of_the_pool_shape_has_them(layout: Layout, data: st.DataObject) -> None:
+def test_page_offsets_match_an_array_of_the_pool_shape(layout: Layout, data: st.DataObject) -> None:
     pool = np.zeros(layout.pool_shape, dtype=layout.dtype.value)
     layer = data.draw(st.integers(0, layout.layers - 1))
     tensor = data.draw(st.integers(0, layout.tensors - 1))
@@ -42,7 +42,7 @@ def test_pages_lie_where_an_array_of_the_pool_shape_has_them(layout: Layout, dat
 
 
 @given(any_layouts(), st.data())
-def test_an_index_lies_where_an_array_of_the_order_has_it(layout: Layout, data: st.DataObject) -> None:
+def test_element_offsets_match_an_array_of_the_axis_order(layout: Layout, data: st.DataObject) -> None:
     pool = np.zeros((*layout.pool_shape, layout.dtype.itemsize), dtype=np.uint8)
     index = {axis: data.draw(st.integers(0, layout.size(axis) - 1)) for axis in Axis}
     row = pool[tuple(index[axis] for axis in layout.order)]
@@ -54,7 +54,7 @@ def test_an_index_lies_where_an_array_of_the_order_has_it(layout: Layout, data: 
     assert page == sum(layout.strides[axis] * first[axis] for axis in Axis)
 
 
-def test_the_named_orders() -> None:
+def test_named_orders_have_the_expected_pool_shapes() -> None:
     base = Layout(layers=3, tensors=2, heads=5, head_dim=7, dtype=DType.FLOAT32, block_tokens=11, blocks=13)
     assert base.order == NHD
     assert base.pool_shape == (3, 2, 13, 11, 5, 7)
@@ -116,7 +116,7 @@ def test_json_with_one_wrong_field_is_refused(name: str, value: Any) -> None:
         Layout.from_json(json.dumps({**json.loads(good.to_json()), name: value}))
 
 
-def test_pools_that_no_offset_can_name_are_refused() -> None:
+def test_pool_too_large_for_64_bit_offsets_is_refused() -> None:
     most = Layout(1, 1, 1, 1, DType.FLOAT64, 1, (1 << 60) - 1)
     assert most.pool_bytes < 1 << 63
     with pytest.raises(ValueError, match="blocks"):
@@ -126,18 +126,20 @@ def test_pools_that_no_offset_can_name_are_refused() -> None:
 
 
 @pytest.mark.parametrize("text", ["{}", "[]", '{"layers": 1}', "nonsense"])
-def test_other_json_is_refused(text: str) -> None:
+def test_json_that_is_not_a_layout_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"layout|Expecting value"):
         Layout.from_json(text)
 
 
 @given(any_layouts(), st.permutations(AXES), st.integers(1, 9), st.integers(0, 9))
-def test_orders_and_block_sizes_are_no_difference(layout: Layout, order: list[Axis], block_tokens: int, blocks: int) -> None:
+def test_different_orders_and_block_sizes_are_compatible(
+    layout: Layout, order: list[Axis], block_tokens: int, blocks: int
+) -> None:
     assert differences(layout, replace(layout, order=tuple(order), block_tokens=block_tokens, blocks=blocks)) == []
 
 
 @given(st.integers(1, 3), st.integers(1, 4), st.integers(1, 4), st.integers(1, 6), st.integers(1, 6), st.data())
-def test_shares_of_one_model_are_no_difference(
+def test_shards_of_one_model_are_compatible(
     heads: int, mine: int, copies: int, first: int, layers: int, data: st.DataObject
 ) -> None:
     total = heads * mine
@@ -167,11 +169,11 @@ WHOLE = Layout(4, 2, 8, 64, DType.BFLOAT16, 16, tp_size=2, windows=(0, 9, 0, 9))
         (replace(WHOLE, windows=(0, 9, 0, 8)), "windows: 9 tokens in layer 3 here, 8 tokens in layer 3 there"),
     ],
 )
-def test_each_field_that_keeps_pages_apart_is_named(other: Layout, said: str) -> None:
+def test_each_incompatible_field_is_named(other: Layout, said: str) -> None:
     assert [str(difference) for difference in differences(WHOLE, other)] == [said]
 
 
-def test_a_latent_is_not_the_heads_it_stands_for() -> None:
+def test_a_latent_is_incompatible_with_full_heads() -> None:
     heads = Layout(4, 1, 1, 64, DType.BFLOAT16, 16)
     latent = replace(heads, kind=Kind.LATENT)
     assert [str(difference) for difference in differences(heads, latent)] == ["kind: heads here, latent there"]
@@ -184,7 +186,7 @@ def test_all_differences_are_named_at_once() -> None:
 
 
 @given(LAYOUTS, st.integers(0, 200))
-def test_sized_takes_the_blocks_that_fit(layout: Layout, extra: int) -> None:
+def test_sized_returns_as_many_blocks_as_fit(layout: Layout, extra: int) -> None:
     pool_bytes = layout.pool_bytes + extra
     sized = layout.sized(pool_bytes)
     assert sized.pool_bytes <= pool_bytes < sized.pool_bytes + layout.block_bytes

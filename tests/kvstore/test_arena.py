@@ -102,7 +102,7 @@ def test_an_arena_lies_in_huge_pages_where_the_kernel_has_them() -> None:
 
 
 @pytest.mark.parametrize("has_huge_pages", [False, True])
-def test_a_kernel_that_takes_no_advice_reserves_all_the_same(has_huge_pages: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_is_reserved_even_if_the_kernel_rejects_madvise(has_huge_pages: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.kvstore.populating._MADV_POPULATE_WRITE", 9999)
     if not has_huge_pages:
         monkeypatch.setattr(mmap, "MADV_HUGEPAGE", 9999)
@@ -111,7 +111,7 @@ def test_a_kernel_that_takes_no_advice_reserves_all_the_same(has_huge_pages: boo
     arena.close()
 
 
-def test_advice_comes_before_the_pages_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_pages_are_advised_before_the_memory_is_populated(monkeypatch: pytest.MonkeyPatch) -> None:
     """After posix_fallocate it would be too late: the pages would be there, and small."""
     taken: list[int] = []
 
@@ -133,7 +133,7 @@ def test_advice_comes_before_the_pages_are_taken(monkeypatch: pytest.MonkeyPatch
     assert set(taken) == {0}
 
 
-def test_memory_that_cannot_be_reserved_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_is_released_if_it_cannot_be_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -195,7 +195,7 @@ def test_a_mount_too_small_is_named_with_both_sizes() -> None:
         create_arena(asked, Path("/dev/shm"))
 
 
-def test_more_than_the_machine_has_is_refused_before_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_larger_than_the_memory_is_refused_before_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arena_module, "available_memory", lambda: Available(3 * MIB, "the memory cgroup /x"))
     with pytest.raises(MemoryUnavailableError, match=r"needs 4\.0 MiB.*the memory cgroup /x allows 3\.0 MiB.*--pool-bytes"):
         create_arena(4 * MIB, None)
@@ -238,7 +238,7 @@ def test_a_directory_that_cannot_hold_it_is_a_configuration_error(directory: str
         create_arena(MIB, Path(directory))
 
 
-def test_attaching_to_nobody_or_to_a_refusal_is_typed(tmp_path: Path) -> None:
+def test_failed_or_refused_attach_is_a_typed_error(tmp_path: Path) -> None:
     with pytest.raises(PeerUnavailableError, match="cannot be reached"):
         attach_arena(tmp_path / "memory.sock", MIB, 3, 1)
     thread = serve_once(tmp_path / "closed.sock", None)
@@ -247,7 +247,7 @@ def test_attaching_to_nobody_or_to_a_refusal_is_typed(tmp_path: Path) -> None:
     thread.join()
 
 
-def test_another_arena_than_announced_is_refused_and_its_descriptor_closed(tmp_path: Path) -> None:
+def test_unexpected_arena_is_refused_and_its_descriptor_closed(tmp_path: Path) -> None:
     ours = create_arena(MIB, None)
     before = len(list(Path("/proc/self/fd").iterdir()))
     thread = serve_once(tmp_path / "memory.sock", ours)
@@ -277,7 +277,7 @@ def group(directory: Path, limit_name: str, limit: str, usage_name: str, usage: 
     (directory / "memory.stat").write_text(f"anon 5\n{inactive_name} {inactive}\n")
 
 
-def test_the_tightest_of_machine_and_enclosing_cgroups_counts(tmp_path: Path) -> None:
+def test_tightest_limit_of_the_host_and_enclosing_cgroups_applies(tmp_path: Path) -> None:
     machine(tmp_path, 1000, "0::/a/b\n")
     assert available_memory(tmp_path) == Available(1000 * 1024, "the machine's available memory")
     mount = tmp_path / "sys/fs/cgroup"

@@ -34,7 +34,7 @@ async def ping(url):
 
 
 @pytest.mark.parametrize("mode", [SingleRig, SentinelRig, ClusterRig])
-async def test_redis_passwords(tmp_path, mode):
+async def test_redis_passwords_work_and_are_redacted(tmp_path, mode):
     with contextlib.ExitStack() as stack:
         rig = mode(tmp_path, stack, *([60_000] if mode is SentinelRig else []))
         for password in PASSWORDS:
@@ -69,7 +69,7 @@ async def test_password_echoed_by_redis_is_redacted(tmp_path):
         ("unix:///run/a@b.sock", ("unix", False, [], "/run/a@b.sock", {})),
     ],
 )
-async def test_redis_spellings(url, expected):
+async def test_redis_url_spellings_are_parsed(url, expected):
     parsed = parse_redis_url(url)
     assert (parsed.mode, parsed.tls, parsed.hosts, parsed.path, parsed.options) == expected
     assert "s3cr" not in repr(parsed)
@@ -96,7 +96,7 @@ async def test_redis_spellings(url, expected):
         ("unix://:{}@run/redis.sock", "absolute"),
     ],
 )
-def test_invalid_redis_url(url, cause):
+def test_invalid_redis_url_is_refused(url, cause):
     for password in PASSWORDS:
         with pytest.raises(ConfigError, match=cause) as caught:
             RedisLink(url.format(password))
@@ -104,7 +104,7 @@ def test_invalid_redis_url(url, cause):
 
 
 @pytest.mark.parametrize("url", ["{}/kv", "./kv", "~/kv", "file://~/kv", " FILE://{}/kv/ "])
-async def test_directory_spellings(url, tmp_path, monkeypatch):
+async def test_local_directory_spellings_are_accepted_as_object_urls(url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     config = parse(UpConfig, ["--object-url", url.format(tmp_path)], {}, prog="kvferry up")
@@ -113,7 +113,7 @@ async def test_directory_spellings(url, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("url", ["s4://key:{}@bucket", "s4://bucket?sig={}", "key:{}@bucket"])
-def test_invalid_object_url(url):
+def test_invalid_object_url_is_refused(url):
     for password in PASSWORDS:
         with pytest.raises(ConfigError, match="--object-url") as caught:
             Bucket(url.format(password), ManualClock())

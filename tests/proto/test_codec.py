@@ -135,7 +135,7 @@ def test_status_survives_the_wire(value: Any) -> None:
 
 
 @given(st.from_type(StoredPrompts), st.lists(st.from_type(Lookup)).map(tuple))
-def test_what_people_are_told_of_blocks_survives_the_wire(prompts: StoredPrompts, lookups: tuple[Lookup, ...]) -> None:
+def test_block_listings_survive_the_wire(prompts: StoredPrompts, lookups: tuple[Lookup, ...]) -> None:
     for wire, value in ((api.LIST_PROMPTS.response, prompts), (api.GET_LOOKUPS.response, lookups)):
         assert wire.read(wire.message.FromString(wire.write(value).SerializeToString())) == value  # type: ignore[arg-type]
 
@@ -170,7 +170,7 @@ def test_every_reason_has_a_code_and_every_method_its_message() -> None:
     ],
     ids=lambda value: getattr(value, "method", None),
 )
-def test_no_name_is_so_long_that_a_status_cannot_tell_it(method: rpc.Rpc[Any, Any], places: list[str]) -> None:
+def test_names_that_are_too_long_for_a_status_are_refused(method: rpc.Rpc[Any, Any], places: list[str]) -> None:
     example = next(kind.example for kind in kinds() if kind.name == f"{method.method}.request")
     for place in places:
         message = method.request.message.FromString(example)
@@ -184,7 +184,7 @@ def test_no_name_is_so_long_that_a_status_cannot_tell_it(method: rpc.Rpc[Any, An
 
 
 @pytest.mark.parametrize("method", [api.TAKE_OVER, api.FETCH_BLOCKS], ids=lambda method: method.method)
-def test_nothing_is_stored_under_what_is_no_key(method: rpc.Rpc[Any, Any]) -> None:
+def test_invalid_block_keys_are_refused(method: rpc.Rpc[Any, Any]) -> None:
     """The directory would refuse every report of a node that has such a block."""
     example = next(each.example for each in kinds() if each.name == f"{method.method}.request")
     message: Any = method.request.message.FromString(example)
@@ -194,7 +194,7 @@ def test_nothing_is_stored_under_what_is_no_key(method: rpc.Rpc[Any, Any]) -> No
 
 
 @pytest.mark.parametrize("text", ["x" * 5000, "ß" * 5000, "語" * 5000], ids=["ascii", "latin", "cjk"])
-async def test_an_error_that_repeats_what_was_sent_arrives_too(tmp_path: FilePath, text: str) -> None:
+async def test_error_that_quotes_a_large_request_still_arrives(tmp_path: FilePath, text: str) -> None:
     async def release(_: OwnerId, __: rpc.Call) -> control.Empty:
         raise OutOfBlocksError(text, where=errors.Where(peer=text), why=text, hint="Wait.")
 
@@ -212,7 +212,7 @@ async def test_an_error_that_repeats_what_was_sent_arrives_too(tmp_path: FilePat
         await server.stop(0)
 
 
-async def test_errors_arrive_as_themselves(tmp_path: FilePath) -> None:
+async def test_errors_keep_their_type_across_the_wire(tmp_path: FilePath) -> None:
     full = OutOfBlocksError("no blocks", where=errors.Where(stage=errors.Stage.GRANT), why="3 free, 5 needed", hint="Wait.")
 
     async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
@@ -289,7 +289,7 @@ async def test_a_channel_closed_during_a_call_is_a_lost_peer_and_no_cancellation
 
 
 @pytest.mark.parametrize(("bound", "told"), [("_MAX_CALLS", "1 calls in"), ("_MAX_PER_CALLER", "1 calls of one caller in")])
-async def test_calls_that_wait_at_their_bound_keep_out_their_like_and_not_who_ends_them(
+async def test_waiting_calls_at_their_limit_do_not_block_the_calls_that_end_them(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch, bound: str, told: str
 ) -> None:
     monkeypatch.setattr(places, bound, 1)
@@ -323,7 +323,7 @@ async def test_calls_that_wait_at_their_bound_keep_out_their_like_and_not_who_en
     await server.stop(0)
 
 
-async def test_a_caller_that_was_killed_just_before_its_end_is_no_defect(caplog: pytest.LogCaptureFixture) -> None:
+async def test_caller_killed_just_before_its_call_ends_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
     await rpc.new_server([[(api.RELEASE, lambda owner, call: None)]])
     for kind in (cygrpc.ExecuteBatchError, cygrpc.UsageError):
         try:

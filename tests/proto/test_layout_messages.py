@@ -20,7 +20,7 @@ def test_every_field_survives(layout: Layout) -> None:
     assert shared.LAYOUT.read(types_pb2.Layout.FromString(shared.LAYOUT.write(layout).SerializeToString())) == layout
 
 
-def test_what_is_not_set_has_its_default() -> None:
+def test_unset_fields_have_their_defaults() -> None:
     assert shared.LAYOUT.read(types_pb2.Layout(**SHAPE)) == Layout(1, 2, 3, 4, DType.FLOAT32, 5, 6)
 
 
@@ -38,6 +38,6 @@ def test_what_is_not_set_has_its_default() -> None:
         {"windows": [1, 2]},
     ],
 )
-def test_what_makes_no_pool_is_refused(fields: dict[str, Any]) -> None:
+def test_invalid_layout_is_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"layout|unknown|valid"):
         shared.LAYOUT.read(types_pb2.Layout(**{**SHAPE, **fields}))

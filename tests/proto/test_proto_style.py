@@ -54,7 +54,7 @@ def _upper_snake(pascal: str) -> str:
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", pascal).upper()
 
 
-def test_there_are_sources() -> None:
+def test_proto_files_are_found() -> None:
     assert SOURCES
 
 
@@ -67,7 +67,7 @@ def test_a_file_has_the_versioned_package_a_snake_case_name_and_its_import_path(
 
 
 @each_file
-def test_names_have_their_case(file: FileDescriptor) -> None:
+def test_names_follow_the_case_conventions(file: FileDescriptor) -> None:
     for message in _messages(file):
         assert PASCAL.fullmatch(message.name)
         for field in message.fields:
@@ -77,7 +77,7 @@ def test_names_have_their_case(file: FileDescriptor) -> None:
 
 
 @each_file
-def test_enum_values_carry_the_enum_s_name_and_zero_says_nothing(file: FileDescriptor) -> None:
+def test_enum_values_have_the_enum_prefix_and_zero_is_unspecified(file: FileDescriptor) -> None:
     for enum in _enums(file):
         assert PASCAL.fullmatch(enum.name)
         prefix = _upper_snake(enum.name)
@@ -103,7 +103,7 @@ def test_no_request_or_response_serves_two_methods() -> None:
     assert [name for name, count in uses.items() if count > 1] == []
 
 
-def test_every_message_of_a_request_s_or_response_s_name_belongs_to_a_method() -> None:
+def test_every_request_and_response_message_belongs_to_a_method() -> None:
     methods = {method.name for file in FILES for service in _services(file) for method in service.methods}
     names = {message.name for file in FILES for message in _messages(file) if message.name.endswith(("Request", "Response"))}
     assert names == {f"{method}{end}" for method in methods for end in ("Request", "Response")}

@@ -18,16 +18,16 @@ from kvferry.workers.session.sidecar_options import name_settings
 
 
 @pytest.mark.parametrize("seconds", [math.inf, 1e10, 1e-6])
-def test_any_time_that_a_request_may_last_can_be_listened_with(seconds: float) -> None:
+def test_listening_works_with_any_request_timeout(seconds: float) -> None:
     _listen("127.0.0.1", 0, seconds).close()
 
 
-def test_a_port_that_is_none_is_named() -> None:
+def test_invalid_port_is_named() -> None:
     with pytest.raises(ConfigError, match=r"cannot listen on 127\.0\.0\.1:70000"):
         _listen("127.0.0.1", 70000, 1.0)
 
 
-def test_a_client_that_takes_nothing_keeps_its_connection_no_longer_than_a_request_may_last() -> None:
+def test_client_that_stops_reading_is_disconnected_after_the_request_timeout() -> None:
     with _listen("127.0.0.1", 0, 0.3) as listener, socket.create_connection(listener.getsockname()) as client:
         served, _ = listener.accept()
         with served:

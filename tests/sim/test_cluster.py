@@ -57,7 +57,7 @@ def test_invariants_hold_under_random_faults(shard: int, run_seed: int, pytestco
     assert not broken, "\n".join(f"{result.violations[0]}\n{replay_line(result.plan)}" for result in smaller)
 
 
-def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_are_read_from_several_peers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """By nodes on machines of their own that have the same blocks, as those that a seed draws seldom do."""
     divided = []
 
@@ -83,7 +83,7 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
 
 
 @pytest.mark.extended
-def test_a_seed_is_the_same_run_each_time() -> None:
+def test_a_seed_replays_exactly() -> None:
     code = "import sys; from tests.sim.world import plan_of, run; print(*run(plan_of(int(sys.argv[1]))).trace, sep='\\n')"
     for seed in (1, 2):
         traces = []

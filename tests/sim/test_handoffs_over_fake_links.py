@@ -119,7 +119,7 @@ all_faults = st.builds(
 
 @given(faults=all_faults, seed=st.integers(0, 2**32), data=st.data())
 @settings(max_examples=150)
-def test_every_hand_off_ends_once_in_time_and_rightly(faults: Faults, seed: int, data: st.DataObject) -> None:
+def test_every_hand_off_ends_once_on_time_with_the_right_result(faults: Faults, seed: int, data: st.DataObject) -> None:
     world = World(SMALL, faults, seed)
     random = world.random
     blocks = list(range(SMALL.blocks))
@@ -170,7 +170,7 @@ def test_every_hand_off_ends_once_in_time_and_rightly(faults: Faults, seed: int,
     assert world.credit.used == 0
 
 
-def test_at_most_so_many_bytes_are_on_their_way_over_all_links() -> None:
+def test_bytes_in_flight_are_bounded_across_all_links() -> None:
     """Three links share what may be on its way; each gets on when another has room to give."""
     world = World(LAYOUT, Faults())
     credit = Credit(8 << 20)
@@ -195,7 +195,7 @@ def test_at_most_so_many_bytes_are_on_their_way_over_all_links() -> None:
     assert credit.used == 0
 
 
-def test_peers_that_take_nothing_do_not_keep_others_from_getting_pages() -> None:
+def test_stalled_peers_do_not_block_hand_offs_to_others() -> None:
     """Four links have all that may be on its way, and none of it ever lands."""
     world = World(LAYOUT, Faults(drop=1.0), credit=Credit(8 << 20))
     for number in range(1, 6):
@@ -213,7 +213,7 @@ def test_peers_that_take_nothing_do_not_keep_others_from_getting_pages() -> None
         assert handoff.future.done() is (number == 5)
 
 
-def test_hand_offs_take_turns_a_frame_each() -> None:
+def test_hand_offs_alternate_frame_by_frame() -> None:
     world = World(replace(LAYOUT, layers=8, blocks=6), Faults(delay=1.0, delay_seconds=0.05))
     handoffs = [world.open(number, [2 * number, 2 * number + 1], 4, 60.0) for number in range(3)]
     for handoff, _ in handoffs:
@@ -228,7 +228,7 @@ def test_hand_offs_take_turns_a_frame_each() -> None:
 
 
 @pytest.mark.parametrize("traffic", [TrafficClass.HANDOFF, TrafficClass.BACKGROUND])
-def test_namespaces_that_flood_a_link_have_shares_of_it_by_weight(traffic: TrafficClass) -> None:
+def test_namespaces_share_a_saturated_link_by_weight(traffic: TrafficClass) -> None:
     """However many hand-offs each has, and though one of them was there first."""
     acme = Namespace("acme")
     other = Namespace("other")
@@ -288,7 +288,7 @@ def test_a_hand_off_overtakes_a_store_read_and_that_overtakes_a_migration() -> N
     assert ended == list(TrafficClass)
 
 
-def test_a_migration_gets_on_however_many_hand_offs_there_are() -> None:
+def test_migration_progresses_however_many_hand_offs_there_are() -> None:
     """Though what may be on its way over all links is as little as one frame, and hand-offs always wait for it."""
     world = World(replace(LAYOUT, layers=2, blocks=4), Faults(), credit=Credit(1))
     migration, _ = world.open(1, [0, 1], 4, 1e9, TrafficClass.BACKGROUND)
@@ -306,7 +306,7 @@ def test_a_migration_gets_on_however_many_hand_offs_there_are() -> None:
         running = [handoff for handoff in running if not handoff.future.done()]
 
 
-def test_a_hand_off_ends_at_its_deadline_with_everything_lost() -> None:
+def test_hand_off_ends_at_its_deadline_if_every_frame_is_lost() -> None:
     world = World(SMALL, Faults(drop=1.0))
     handoff, _ = world.open(1, [0, 1], 4, 0.5)
     assert announce(handoff, [PagesReady(0, 3, 0, 4)]) is None
@@ -318,7 +318,7 @@ def test_a_hand_off_ends_at_its_deadline_with_everything_lost() -> None:
     assert world.peer.arrivals == []
 
 
-def test_a_refused_frame_takes_back_the_others_on_their_way() -> None:
+def test_refused_frame_cancels_the_others_in_flight() -> None:
     world = World(SMALL, Faults(delay=1.0, delay_seconds=1.0))
     handoff, ticket = world.open(1, [0, 1], 4, 60.0)
     world.peer.close_window(ticket.grant.grant)
@@ -334,7 +334,7 @@ def test_a_refused_frame_takes_back_the_others_on_their_way() -> None:
         handoff.ready(PagesReady(1, 1, 0, 4))
 
 
-def test_a_link_that_nobody_uses_is_closed() -> None:
+def test_idle_link_is_closed() -> None:
     world = World(SMALL, Faults())
     handoff, _ = world.open(1, [0], 2, seconds=IDLE_SECONDS * 3)
     world.clock.advance(IDLE_SECONDS * 2)

@@ -426,7 +426,7 @@ def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate, i
     simulate(scenario)
 
 
-def test_failover_passes_over_the_instances_that_refuse_it(simulate):
+def test_failover_skips_the_instances_that_refuse_it(simulate):
     async def scenario(world):
         running = await start_long_requests(world, 1)
         *refusing, matching, source = sorted((world.engines[name] for name in names), key=lambda each: each.running)

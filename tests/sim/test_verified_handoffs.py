@@ -157,7 +157,7 @@ def sent_and_ended(world: World, every: int) -> list[tuple[Handoff, Grant, list[
     seed=st.integers(0, 2**32),
 )
 @settings(max_examples=100)
-def test_no_changed_prompt_completes_where_all_blocks_are_checked(
+def test_no_corrupted_prompt_completes_under_full_verification(
     corrupt: float, partial_accept: float, delay: float, every: int, seed: int
 ) -> None:
     world = World(Faults(corrupt=corrupt, partial_accept=partial_accept, delay=delay, delay_seconds=0.02), seed)
@@ -179,7 +179,7 @@ def test_no_changed_prompt_completes_where_all_blocks_are_checked(
 
 @given(duplicate=st.sampled_from([0.02, 0.2, 1.0]), every=st.integers(0, 1), seed=st.integers(0, 2**32))
 @settings(max_examples=50)
-def test_pages_that_land_again_end_their_grant_or_change_nothing(duplicate: float, every: int, seed: int) -> None:
+def test_duplicate_pages_fail_their_grant_or_change_nothing(duplicate: float, every: int, seed: int) -> None:
     world = World(Faults(duplicate=duplicate, delay_seconds=0.1), seed)
     for _, grant, ours in sent_and_ended(world, every):
         assert (grant.grant in world.complete) != isinstance(world.failed.get(grant.grant), ProtocolError)

@@ -56,7 +56,7 @@ def test_a_plan_pairs_the_bytes_of_both_sides_whatever_their_blocks(example: tup
 
 
 @given(layouts(), st.data())
-def test_parts_of_a_split_span_are_that_span(layout: Layout, data: st.DataObject) -> None:
+def test_parts_of_a_split_span_cover_it_exactly(layout: Layout, data: st.DataObject) -> None:
     span = data.draw(spans(layout.layers, 40))
     most = data.draw(st.integers(1, 4000))
     parts = list(split(layout, span, most))
@@ -93,7 +93,7 @@ def test_parts_of_a_split_span_are_that_span(layout: Layout, data: st.DataObject
         (PagesReady(0, 1, 4, 1), (0, -1)),
     ],
 )
-def test_what_is_not_there_is_refused(span: PagesReady, blocks: tuple[int, ...]) -> None:
+def test_span_or_block_out_of_range_is_refused(span: PagesReady, blocks: tuple[int, ...]) -> None:
     table = tuple(BlockId(block) for block in blocks)
     good = tuple(BlockId(block) for block in range(5))
     with pytest.raises(ProtocolError):
@@ -104,12 +104,12 @@ def test_what_is_not_there_is_refused(span: PagesReady, blocks: tuple[int, ...])
         plan(LAYOUT, good, LAYOUT, table, span)
 
 
-def test_only_blocks_that_the_span_needs_are_looked_at() -> None:
+def test_only_the_blocks_of_the_span_are_validated() -> None:
     beyond = (BlockId(99), BlockId(1), BlockId(99))
     assert extents(LAYOUT, beyond, PagesReady(0, 1, 4, 4)).offsets[0] == LAYOUT.page_offset(0, 0, BlockId(1))
 
 
-def test_a_million_pages() -> None:
+def test_plan_handles_a_million_pages() -> None:
     layout = Layout(layers=80, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=16, blocks=6300)
     # no two neighbours
     source = np.arange(6250) * 37 % 6299

@@ -189,7 +189,7 @@ def test_every_element_lands_in_its_place_and_nothing_else_is_touched(case: tupl
 
 
 @given(hand_offs())
-def test_extents_are_what_a_rank_holds(case: tuple[Side, Side, PagesReady, int | None]) -> None:
+def test_extents_cover_exactly_the_pages_of_a_rank(case: tuple[Side, Side, PagesReady, int | None]) -> None:
     side, _, span, tokens = case
     there, here = memories(side.layout, side.layout)
     wanted = moved_by_hand(side, side, span, tokens, there, here) > 0
@@ -203,7 +203,7 @@ def test_extents_are_what_a_rank_holds(case: tuple[Side, Side, PagesReady, int |
 
 
 @given(hand_offs())
-def test_without_a_span_all_that_both_tables_hold_moves(case: tuple[Side, Side, PagesReady, int | None]) -> None:
+def test_plan_without_a_span_covers_all_that_both_block_tables_hold(case: tuple[Side, Side, PagesReady, int | None]) -> None:
     src, dst, _, _ = case
     held = min(len(side.blocks) * side.layout.block_tokens for side in (src, dst))
     whole = plan(src.layout, src.blocks, dst.layout, dst.blocks, PagesReady(0, src.layout.total_layers, 0, held))
@@ -211,7 +211,7 @@ def test_without_a_span_all_that_both_tables_hold_moves(case: tuple[Side, Side, 
 
 
 @given(hand_offs(), st.data())
-def test_plans_of_one_hand_off_are_those_made_singly(
+def test_plans_of_a_hand_off_equal_those_made_one_by_one(
     case: tuple[Side, Side, PagesReady, int | None], data: st.DataObject
 ) -> None:
     src, dst, first, _ = case
@@ -261,7 +261,7 @@ def ranks_of(layout: Layout, ranks: int, copies: int = 1) -> list[Layout]:
     return [replace(layout, tp_rank=rank, tp_size=ranks, head_copies=copies) for rank in range(ranks)]
 
 
-def test_targets_spread_over_the_copies_of_their_heads() -> None:
+def test_targets_spread_over_the_replicas_of_their_heads() -> None:
     sources = ranks_of(BASE, 8, copies=4)  # 4 heads
     assert [source_ranks(target, sources) for target in ranks_of(replace(BASE, heads=1), 4)] == [(0,), (1,), (6,), (7,)]
     assert source_ranks(replace(BASE, heads=4), sources) == (0, 4)
@@ -280,7 +280,7 @@ def test_targets_spread_over_the_copies_of_their_heads() -> None:
         ([replace(BASE, heads=4), replace(BASE, heads=5)], "heads: 4 here, 5 there"),
     ],
 )
-def test_ranks_that_do_not_make_the_model_are_refused(sources: list[Layout], why: str) -> None:
+def test_ranks_that_do_not_add_up_to_the_model_are_refused(sources: list[Layout], why: str) -> None:
     with pytest.raises(LayoutMismatchError) as caught:
         source_ranks(replace(BASE, heads=4), sources)
     assert caught.value.why == why
@@ -310,13 +310,13 @@ APART = (4, 2, 0)
         (HND, FUSED, APART, 4 * 2 * 3 * 4 * 2),
     ],
 )
-def test_what_lies_together_on_both_sides_is_one_copy(
+def test_range_that_is_contiguous_on_both_sides_is_one_copy(
     src: tuple[Axis, ...], dst: tuple[Axis, ...], blocks: Sequence[int], number: int
 ) -> None:
     assert runs(replace(BASE, order=src), replace(BASE, order=dst), blocks) == number
 
 
-def test_copies_of_unequal_shares_are_as_long_as_they_can_be() -> None:
+def test_copies_between_unequal_shards_are_as_long_as_possible() -> None:
     narrow = ranks_of(BASE, 2)[1]
     wide = replace(BASE, heads=4)
     assert runs(narrow, wide, APART) == 4 * 2 * 3 * 4  # a run a token
@@ -350,7 +350,7 @@ def test_blocks_outside_a_pool_are_refused_in_every_order(order: tuple[Axis, ...
     plan(layout, [BlockId(b) for b in good], layout, [BlockId(b) for b in bad], PagesReady(0, 4, 0, 4))  # not needed
 
 
-def test_blocks_out_of_a_window_are_not_looked_at() -> None:
+def test_blocks_outside_a_sliding_window_are_not_validated() -> None:
     layout = replace(BASE, windows=(4, 3, 2, 1))
     gone = [BlockId(-1), BlockId(5)]
     assert plan(layout, gone, layout, gone).bytes == 2 * (4 + 3 + 2 + 1) * layout.token_bytes
@@ -379,7 +379,7 @@ def test_a_span_past_the_sequence_is_refused() -> None:
         replace(BASE, tensors=1, heads=1, kind=Kind.LATENT),
     ],
 )
-def test_what_cannot_be_copied_is_refused_both_ways(other: Layout) -> None:
+def test_incompatible_layouts_are_refused_in_both_directions(other: Layout) -> None:
     table = (BlockId(0),)
     for src, dst in ((BASE, other), (other, BASE)):
         with pytest.raises(LayoutMismatchError):

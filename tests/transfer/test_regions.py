@@ -39,7 +39,7 @@ def file(tmp_path: FilePath) -> Iterator[int]:
     os.close(fd)
 
 
-def test_peers_are_told_how_to_reach_each_kind(regions: Regions, arena: SharedArena, file: int) -> None:
+def test_each_kind_of_region_is_described_to_peers(regions: Regions, arena: SharedArena, file: int) -> None:
     private = np.zeros(100, dtype=np.uint8)
     mapped = np.memmap(f"/proc/self/fd/{file}", dtype=np.uint8, mode="r+", shape=(8192,))
     made = [regions.register(arena.bytes, arena.fd), regions.register(private, readable=False), regions.register(mapped, file)]
@@ -86,7 +86,7 @@ def test_only_readable_regions_are_passed_with_an_answer(regions: Regions, arena
     assert memory[3] == 0
 
 
-def test_a_region_that_was_given_up_keeps_its_number_and_is_nothing(regions: Regions, arena: SharedArena) -> None:
+def test_deregistered_region_keeps_its_number_and_is_empty(regions: Regions, arena: SharedArena) -> None:
     regions.register(arena.bytes, arena.fd)
     other = np.zeros(10, dtype=np.uint8)
     regions.register(other)
@@ -106,7 +106,7 @@ def test_regions_are_bounded(regions: Regions) -> None:
         regions.register(memory)
 
 
-def test_a_peer_s_word_about_its_memory_is_checked(arena: SharedArena, file: int) -> None:
+def test_regions_that_a_peer_describes_are_validated(arena: SharedArena, file: int) -> None:
     def told(size: int, kind: RegionKind = RegionKind.MEMFD) -> list[RegionInfo]:
         return [RegionInfo(size, kind, 0, True)]
 

@@ -269,7 +269,7 @@ def test_a_small_hand_off_does_not_wait_for_a_large_one(rig: Rig, path: Path) ->
     assert order.index(small.grant.grant) <= most < order.count(large.grant.grant)
 
 
-def test_a_report_says_who_what_and_how(rig: Rig, path: Path) -> None:
+def test_report_has_the_peers_sizes_and_path(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(40, cached=16)
@@ -284,7 +284,7 @@ def test_a_report_says_who_what_and_how(rig: Rig, path: Path) -> None:
     assert 0 < report.tail_seconds < PATIENCE
 
 
-def test_nothing_to_move_is_complete_at_once(rig: Rig, path: Path) -> None:
+def test_hand_off_with_nothing_to_transfer_is_complete_at_once(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(32, cached=32)
@@ -298,7 +298,7 @@ def test_nothing_to_move_is_complete_at_once(rig: Rig, path: Path) -> None:
 # Bounds
 
 
-def test_at_the_bound_no_more_is_taken_until_there_is_room(rig: Rig, path: Path) -> None:
+def test_full_queue_accepts_no_pages_until_there_is_room(rig: Rig, path: Path) -> None:
     layout = replace(LAYOUT, blocks=100)
     target = rig.child_target(layout)
     source = rig.source(POLICIES[path], layout)
@@ -355,7 +355,7 @@ def test_pages_that_were_never_announced_fail_the_hand_off(rig: Rig, path: Path)
     [PagesReady(0, 1, 0, 1), PagesReady(2, 2, 8, 1), PagesReady(0, 1, 19, 2), PagesReady(0, 0, 8, 1), PagesReady(0, 1, 8, 0)],
     ids=["cached", "layer", "token", "no layer", "no token"],
 )
-def test_pages_that_are_not_owed_are_refused_and_harm_nothing(rig: Rig, path: Path, span: PagesReady) -> None:
+def test_pages_outside_the_grant_are_refused_and_harm_nothing(rig: Rig, path: Path, span: PagesReady) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20, cached=8)
@@ -371,7 +371,7 @@ def test_pages_that_are_not_owed_are_refused_and_harm_nothing(rig: Rig, path: Pa
         handoff.ready(PagesReady(0, 1, 8, 1))
 
 
-def test_abort_tells_the_peer_and_spares_the_connection(rig: Rig, path: Path) -> None:
+def test_abort_notifies_the_peer_and_spares_the_connection(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
@@ -391,7 +391,7 @@ def test_abort_tells_the_peer_and_spares_the_connection(rig: Rig, path: Path) ->
     target.gate.wait_all_free()
 
 
-def test_abort_returns_only_when_the_pages_are_not_read_any_more(rig: Rig, path: Path) -> None:
+def test_abort_completes_only_once_the_pages_are_no_longer_read(rig: Rig, path: Path) -> None:
     """A peer that stands still delays nothing, and what it copies later does not count."""
     target = rig.child_target()
     source = rig.source(POLICIES[path])
@@ -413,9 +413,7 @@ def test_abort_returns_only_when_the_pages_are_not_read_any_more(rig: Rig, path:
         assert target.free()
 
 
-def test_abort_of_a_transfer_under_way_leaves_all_pages_right_or_none_counted(
-    rig: Rig, path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_abort_in_flight_leaves_all_pages_intact_or_none_counted(rig: Rig, path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "kvferry.transfer.send.link")
     clock = ManualClock()
     target = rig.target(LARGE, clock=clock)
@@ -464,7 +462,7 @@ def test_a_hand_off_ends_at_its_deadline(rig: Rig, path: Path) -> None:
     assert isinstance(target.gate.failed[grant.grant], DeadlineExceededError)
 
 
-def test_a_peer_that_stands_still_does_not_hold_a_hand_off_past_its_deadline(rig: Rig, path: Path) -> None:
+def test_frozen_peer_does_not_hold_a_hand_off_past_its_deadline(rig: Rig, path: Path) -> None:
     clock = ManualClock()
     target = rig.child_target(LARGE)
     source = rig.source(POLICIES[path], LARGE, clock=clock)
@@ -527,7 +525,7 @@ def test_blocks_of_a_grant_revoked_during_its_writes_are_not_written_once_they_a
         assert (target.arena.bytes == 7).all()
 
 
-def test_an_expired_grant_takes_nothing(rig: Rig, path: Path) -> None:
+def test_expired_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
     clock = ManualClock()
     target = rig.target(clock=clock)
     source = rig.source(POLICIES[path])
@@ -556,7 +554,7 @@ def test_a_write_that_ends_after_the_deadline_does_not_count(rig: Rig, path: Pat
     assert target.gate.completed == []
 
 
-def test_another_epoch_or_an_unknown_grant_takes_nothing(rig: Rig, path: Path) -> None:
+def test_wrong_epoch_or_unknown_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     before = target.arena.bytes.copy()
@@ -610,7 +608,7 @@ def test_fingerprints_that_do_not_match_are_refused_at_connect_on_both_sides(
     assert "revision: 1 here, 2 there" in caplog.text
 
 
-def test_a_restarted_peer_is_not_the_one_of_the_ticket(rig: Rig, path: Path) -> None:
+def test_restarted_peer_refuses_a_ticket_of_its_previous_incarnation(rig: Rig, path: Path) -> None:
     first = rig.target(port=free_port(ADDRESS, 0))
     source = rig.source(POLICIES[path])
     grant = first.gate.open(20)
@@ -632,7 +630,7 @@ def test_a_restarted_peer_is_not_the_one_of_the_ticket(rig: Rig, path: Path) -> 
     hand_over(source, second, fresh, spans_by_layer(fresh, LAYOUT.layers))
 
 
-def test_nobody_there_is_said_with_the_address(rig: Rig, path: Path) -> None:
+def test_unreachable_peer_is_named_with_its_address(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
@@ -744,7 +742,7 @@ def test_all_streams_may_break_for_a_moment(rig: Rig, proxied: tuple[Target, Tar
     assert np.array_equal(target.pages(grant), source.pages(blocks, 400))
 
 
-def test_a_peer_that_is_not_reached_again_is_lost_soon(rig: Rig, proxied: tuple[Target, Target, CutProxy]) -> None:
+def test_peer_that_cannot_be_reconnected_is_soon_reported_as_lost(rig: Rig, proxied: tuple[Target, Target, CutProxy]) -> None:
     target, through, proxy = proxied
     source = rig.source(PathPolicy.TCP, LARGE)
     grant = target.gate.open(400)
@@ -774,7 +772,7 @@ def test_any_number_of_streams_carries_a_hand_off(rig: Rig, proxied: tuple[Targe
     assert proxy.sources == ["127.0.0.1", "127.0.0.2", "127.0.0.1", "127.0.0.2", "127.0.0.1"][:streams]
 
 
-def test_a_source_address_that_is_not_ours_is_named(rig: Rig) -> None:
+def test_source_address_that_is_not_local_is_named(rig: Rig) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.TCP, tcp=TcpOptions(sources=("192.0.2.1",)))
     grant = target.gate.open(20)
@@ -782,7 +780,7 @@ def test_a_source_address_that_is_not_ours_is_named(rig: Rig) -> None:
         source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
 
 
-def test_the_address_of_a_name_that_answered_serves_further_streams(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_further_streams_reuse_the_resolved_address_that_responded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.TCP, tcp=TcpOptions(streams=3))
     asked = list[str]()
@@ -803,7 +801,7 @@ def test_the_address_of_a_name_that_answered_serves_further_streams(rig: Rig, mo
 # Memory
 
 
-def test_pages_of_private_memory_travel_and_the_report_says_how(rig: Rig) -> None:
+def test_pages_in_private_memory_are_transferred_and_the_report_says_how(rig: Rig) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.SHM, private=True)
     grant = target.gate.open(40)
@@ -816,7 +814,7 @@ def test_pages_of_private_memory_travel_and_the_report_says_how(rig: Rig) -> Non
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
-def test_the_native_core_and_its_twin_serve_each_other(rig: Rig, path: Path) -> None:
+def test_native_core_and_python_fallback_interoperate(rig: Rig, path: Path) -> None:
     here = "core" if native.DETAIL == "native core" else "twin"
     target = rig.child_target(LARGE, native="off" if here == "core" else "on")
     source = rig.source(POLICIES[path], LARGE)
@@ -861,7 +859,7 @@ def test_auto_takes_shared_memory_on_one_machine_and_tcp_between_machines(rig: R
 
 
 @pytest.mark.parametrize(("policy", "path"), [("prefer=tcp", Path.TCP), ("allow=tcp", Path.TCP), ("allow=shm,tcp", Path.SHM)])
-def test_a_policy_is_kept(rig: Rig, policy: str, path: Path) -> None:
+def test_path_policy_decides_the_path(rig: Rig, policy: str, path: Path) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.parse(policy))
     grant = target.gate.open(20)
@@ -886,7 +884,7 @@ def test_auto_says_so_when_shared_memory_fails_on_one_machine(rig: Rig, caplog: 
     assert [record.levelname for record in caplog.records if "falling back to TCP" in record.message] == ["WARNING"]
 
 
-def test_behind_a_sockets_name_may_be_another_daemon(rig: Rig, tmp_path: FilePath) -> None:
+def test_socket_path_that_leads_to_another_sidecar_falls_back_to_tcp(rig: Rig, tmp_path: FilePath) -> None:
     """As in two containers of one machine, each with its own files: there the name that a ticket has leads to ourselves."""
     (tmp_path / "ours").mkdir()
     other = Target.make(tmp_path / "ours", name="other")
@@ -924,7 +922,7 @@ class RoomyAdapters(FullAdapters):
 
 
 @pytest.mark.parametrize("full", ["ours", "the peer's"])
-def test_a_device_without_room_is_done_without(
+def test_device_without_free_queue_pairs_falls_back_to_tcp(
     full: str, rig: Rig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     try:
@@ -950,7 +948,7 @@ def test_a_device_without_room_is_done_without(
 # What is left
 
 
-def test_no_thread_and_no_descriptor_is_left(path: Path, tmp_path: FilePath) -> None:
+def test_closing_leaks_no_thread_or_descriptor(path: Path, tmp_path: FilePath) -> None:
     def cycle() -> None:
         rig = Rig(tmp_path)
         target = rig.target()
@@ -966,7 +964,7 @@ def test_no_thread_and_no_descriptor_is_left(path: Path, tmp_path: FilePath) -> 
     assert not (tmp_path / "data.sock").exists()
 
 
-def test_no_thread_and_no_descriptor_is_left_of_a_refused_connection(path: Path, tmp_path: FilePath) -> None:
+def test_refused_connection_leaks_no_thread_or_descriptor(path: Path, tmp_path: FilePath) -> None:
     rig = Rig(tmp_path)
     target = rig.target()
     source = rig.source(POLICIES[path], replace(LAYOUT, heads=1))
@@ -985,7 +983,7 @@ def test_no_thread_and_no_descriptor_is_left_of_a_refused_connection(path: Path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.extended)])
-def test_many_hand_offs_leave_nothing(rig: Rig, path: Path, count: int) -> None:
+def test_many_hand_offs_leak_nothing(rig: Rig, path: Path, count: int) -> None:
     count //= 10 if path is Path.RDMA else 1  # Soft RDMA devices take ten times as long, in a guest kernel.
     target = rig.target()
     source = rig.source(POLICIES[path])

@@ -53,7 +53,7 @@ def arrived(source: Source, target: Target, grant: Grant) -> Handoff:
 @pytest.mark.parametrize(
     ("every", "limits"), [(1, ()), (3, ()), (3, ("_MAX_INLINE_BYTES",)), (3, ("_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"))]
 )
-def test_pages_that_arrive_as_they_were_sent_complete(path: Path, rig: Rig, every: int, limits, monkeypatch) -> None:
+def test_intact_pages_complete_the_grant(path: Path, rig: Rig, every: int, limits, monkeypatch) -> None:
     """With other blocks and another order there. Without the ``limits``, checksums are computed on other threads."""
     for limit in limits:
         monkeypatch.setattr(checksummer, limit, 0)
@@ -138,7 +138,7 @@ def test_a_changed_byte_ends_the_grant_and_names_path_peer_and_block(path: Path,
         target.gate.wait_all_free()
 
 
-def test_a_writer_of_an_earlier_version_is_taken_at_its_word(path: Path, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writer_of_an_earlier_version_completes_without_checksums(path: Path, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("shm", "tcp", "verbs"):
         monkeypatch.setattr(f"kvferry.transfer.transports.{module}.Hello", partial(Hello, checksums=False))
     target = rig.target()
@@ -151,7 +151,7 @@ def test_a_writer_of_an_earlier_version_is_taken_at_its_word(path: Path, rig: Ri
     target.gate.wait_complete(grant)
 
 
-def test_a_writer_that_never_vouches_holds_the_grant_until_its_deadline_and_no_longer(path: Path, rig: Rig) -> None:
+def test_grant_without_the_writers_checksums_fails_at_its_deadline(path: Path, rig: Rig) -> None:
     clock = ManualClock()
     target = rig.target(clock=clock)
     source = rig.source(POLICIES[path])
@@ -170,7 +170,7 @@ def test_a_writer_that_never_vouches_holds_the_grant_until_its_deadline_and_no_l
     target.gate.wait_complete(again)
 
 
-def test_checksums_that_were_on_a_connection_that_broke_are_told_again(rig: Rig) -> None:
+def test_checksums_are_sent_again_after_a_connection_breaks(rig: Rig) -> None:
     """All pages are in, so that nothing else would tell either side that something is missing."""
     target = rig.target()
     source = rig.source(PathPolicy.TCP)

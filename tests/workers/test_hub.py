@@ -50,14 +50,14 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_what_is_there_whole_needs_no_hub(cache: Path) -> None:
+def test_fully_cached_model_needs_no_hub(cache: Path) -> None:
     found = resolve_model("owner/tiny")
     assert found == cache / "models--owner--tiny/snapshots" / REVISION
     assert load_model(found, torch.float32, "sdpa", threads=1).name == "tiny"
     assert hub.name_of(Path("/models/mine")) == "mine"
 
 
-def test_what_is_missing_is_asked_for_and_nothing_is_taken_for_whole(cache: Path) -> None:
+def test_incomplete_cached_model_is_downloaded_again(cache: Path) -> None:
     for lack in (next(cache.rglob("model.safetensors")), cache / "models--owner--tiny"):
         lack.rename(cache / "away")
         with pytest.raises(ModelFilesError, match="the Hub download failed") as error:
@@ -66,7 +66,7 @@ def test_what_is_missing_is_asked_for_and_nothing_is_taken_for_whole(cache: Path
         (cache / "away").rename(lack)
 
 
-def test_a_directory_comes_first(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_directory_takes_precedence_over_the_hub(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(cache)
     shutil.copytree(hub.cached("owner/tiny") or cache, cache / "owner/tiny")
     assert resolve_model("owner/tiny") == cache / "owner/tiny"
@@ -97,7 +97,7 @@ def empty_hub(cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("empty_hub")
-def test_a_model_that_nobody_has() -> None:
+def test_unknown_model_is_refused() -> None:
     with pytest.raises(ModelFilesError, match="does not exist or is private"):
         resolve_model("nobody/nothing")
 

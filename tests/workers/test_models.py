@@ -46,7 +46,7 @@ def edit_config(directory: Path, **changes: Any) -> None:
 
 @pytest.mark.parametrize("kv_heads", KV_HEADS)
 @pytest.mark.parametrize("build", [tiny_llama, tiny_qwen3])
-def test_facts_of_a_loaded_model(tmp_path: Path, build: Callable[..., Path], kv_heads: int) -> None:
+def test_loaded_model_reports_its_geometry(tmp_path: Path, build: Callable[..., Path], kv_heads: int) -> None:
     directory = build(tmp_path / "tiny", 1, num_key_value_heads=kv_heads)
     loaded = load_model(resolve_model(str(directory)), F32, "sdpa", threads=1)
     assert (loaded.name, loaded.layers, loaded.heads, loaded.kv_heads, loaded.head_dim) == ("tiny", 3, 4, kv_heads, 16)
@@ -58,7 +58,7 @@ def test_facts_of_a_loaded_model(tmp_path: Path, build: Callable[..., Path], kv_
     assert "model.layers.3.self_attn.k_proj.weight" not in shapes
 
 
-def test_the_context_ends_where_a_longer_text_would_change_its_beginning(tmp_path: Path) -> None:
+def test_context_ends_where_rope_scaling_would_change_earlier_positions(tmp_path: Path) -> None:
     """transformers then rotates all of it by other factors, which chunks and stored blocks would not have."""
     factors = {name: [float(each)] * 8 for name, each in (("short_factor", 1), ("long_factor", 4))}
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 128, **factors}
@@ -96,7 +96,7 @@ def test_same_seed_same_weights(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
-def test_dtype_threads_and_attention_are_as_asked(tiny_directory: Path, dtype: torch.dtype) -> None:
+def test_dtype_threads_and_attention_are_as_requested(tiny_directory: Path, dtype: torch.dtype) -> None:
     before = torch.get_num_threads()
     try:
         loaded = load_model(tiny_directory, dtype, "eager", threads=2)
@@ -107,7 +107,7 @@ def test_dtype_threads_and_attention_are_as_asked(tiny_directory: Path, dtype: t
     assert loaded.model.config._attn_implementation == "eager"
 
 
-def test_attention_of_our_own_is_called_in_every_layer(tiny_directory: Path) -> None:
+def test_custom_attention_is_called_in_every_layer(tiny_directory: Path) -> None:
     layers = []
 
     def ours(module: Any, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: Any, **rest: Any) -> Any:
@@ -172,7 +172,7 @@ def test_loading_is_silent_and_needs_no_network(tiny_directory: Path) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_transformers_may_speak_again_after_loading(tiny_directory: Path) -> None:
+def test_transformers_logging_is_restored_after_loading(tiny_directory: Path) -> None:
     from transformers.utils import logging
 
     state: Any = logging
@@ -188,7 +188,7 @@ def changed_fields(ours: Path, theirs: Path) -> set[str]:
     return {difference.field for difference in fingerprint_differences(fingerprint(ours, F32), fingerprint(theirs, F32))}
 
 
-def test_fingerprint_is_of_the_content_not_the_place(tiny_directory: Path, tmp_path: Path) -> None:
+def test_fingerprint_depends_on_content_and_not_on_the_path(tiny_directory: Path, tmp_path: Path) -> None:
     copy = shutil.copytree(tiny_directory, tmp_path / "elsewhere" / "other-name")
     assert changed_fields(tiny_directory, copy) == set()
     ours = fingerprint(tiny_directory, torch.bfloat16)
@@ -209,7 +209,7 @@ def test_fingerprint_is_of_the_content_not_the_place(tiny_directory: Path, tmp_p
         ({"architectures": ["Qwen3ForCausalLM"]}, {"revision", "model"}),
     ],
 )
-def test_fields_that_a_change_of_config_shows_in(
+def test_config_change_alters_the_matching_fingerprint_fields(
     tiny_directory: Path, tmp_path: Path, changes: dict[str, Any], fields: set[str]
 ) -> None:
     copy = shutil.copytree(tiny_directory, tmp_path / "copy")
@@ -225,7 +225,7 @@ def test_rope_reads_alike_in_the_old_and_the_new_spelling() -> None:
     assert models.rope_of({"rope_theta": 1e4, "rope_scaling": None}) == '{"rope_theta":10000.0,"rope_type":"default"}'
 
 
-def test_training_any_tensor_shows_in_the_revision(tiny_directory: Path, tmp_path: Path) -> None:
+def test_changing_any_tensor_changes_the_revision(tiny_directory: Path, tmp_path: Path) -> None:
     """Stands for a fine-tuning that leaves all but one tensor frozen: a small step of each weight of that tensor."""
     original: Any = AutoModelForCausalLM.from_pretrained(tiny_directory, local_files_only=True)
     for i, (name, parameter) in enumerate(original.named_parameters()):
@@ -317,14 +317,14 @@ def refused(directory: Path | str, *parts: str) -> None:
         assert part in text
 
 
-def test_a_model_has_a_name_wherever_its_user_stands(tiny_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_name_does_not_depend_on_the_working_directory(tiny_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tiny_directory / "below").mkdir()
     for here, name in ((tiny_directory, "."), (tiny_directory / "below", ".."), (tiny_directory.parent, tiny_directory.name)):
         monkeypatch.chdir(here)
         assert resolve_model(name) == tiny_directory
 
 
-def test_what_is_no_model_directory(tmp_path: Path) -> None:
+def test_path_that_is_not_a_model_directory_is_refused(tmp_path: Path) -> None:
     refused(tmp_path / "absent", "no such directory", "Hub name")
     (tmp_path / "file").touch()
     refused(tmp_path / "file", "it is a file")
@@ -342,12 +342,12 @@ def test_what_is_no_model_directory(tmp_path: Path) -> None:
         (b'{"architectures": ["BertForMaskedLM"]}', "BertForMaskedLM"),
     ],
 )
-def test_unusable_config(tiny_directory: Path, config: bytes, why: str) -> None:
+def test_unusable_config_is_refused(tiny_directory: Path, config: bytes, why: str) -> None:
     (tiny_directory / "config.json").write_bytes(config)
     refused(tiny_directory, why)
 
 
-def test_weights_missing_or_damaged(tiny_directory: Path) -> None:
+def test_missing_or_damaged_weights_are_refused(tiny_directory: Path) -> None:
     weights = tiny_directory / "model.safetensors"
     whole = weights.read_bytes()
     for damaged in (b"", whole[:4], whole[:100], whole[:-1], whole + b"\0", b"\xff" * 64):
@@ -359,19 +359,19 @@ def test_weights_missing_or_damaged(tiny_directory: Path) -> None:
     refused(tiny_directory, "no model.safetensors", "safetensors only")
 
 
-def test_shard_missing(sharded: Path) -> None:
+def test_missing_shard_is_named(sharded: Path) -> None:
     shard = sorted(sharded.glob("*.safetensors"))[1]
     shard.unlink()
     refused(sharded, f"{shard.name} is missing")
 
 
 @pytest.mark.parametrize("index", [{}, {"weight_map": {}}, {"weight_map": []}, {"weight_map": {"a": "../model.safetensors"}}])
-def test_unusable_index(sharded: Path, index: dict[str, Any]) -> None:
+def test_unusable_index_is_refused(sharded: Path, index: dict[str, Any]) -> None:
     (sharded / "model.safetensors.index.json").write_text(json.dumps(index))
     refused(sharded, "model.safetensors.index.json names no shards")
 
 
-def test_tokenizer_missing(tiny_directory: Path) -> None:
+def test_missing_tokenizer_is_named(tiny_directory: Path) -> None:
     for path in tiny_directory.glob("tokenizer*"):
         path.unlink()
     refused(tiny_directory, "tokenizer.json is missing")
@@ -387,7 +387,7 @@ def test_tokenizer_missing(tiny_directory: Path) -> None:
         ({"num_attention_heads": 0}, "Error"),
     ],
 )
-def test_config_and_weights_that_do_not_fit(tiny_directory: Path, changes: dict[str, Any], why: str) -> None:
+def test_config_that_does_not_match_the_weights_is_refused(tiny_directory: Path, changes: dict[str, Any], why: str) -> None:
     edit_config(tiny_directory, **changes)
     with pytest.raises(ModelFilesError) as error:
         load_model(tiny_directory, F32, "sdpa", threads=1)

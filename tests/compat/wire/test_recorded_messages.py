@@ -34,7 +34,7 @@ def test_this_version_is_recorded(request: pytest.FixtureRequest) -> None:
 
 
 @each_record
-def test_recorded_messages_mean_what_they_meant(path: Path) -> None:
+def test_recorded_messages_keep_their_meaning(path: Path) -> None:
     """All that they said is read, and what they could not say yet is as if nobody had said it."""
     for name, recorded in json.loads(path.read_text())["messages"].items():
         now = plain(KINDS[name].read(bytes.fromhex(recorded["bytes"])))
@@ -42,7 +42,7 @@ def test_recorded_messages_mean_what_they_meant(path: Path) -> None:
 
 
 @each_record
-def test_a_recorded_version_can_read_what_this_one_says(path: Path) -> None:
+def test_released_versions_can_read_current_messages(path: Path) -> None:
     """No number, type or method of its has another meaning; and all that its greetings had, ours have."""
     record = json.loads(path.read_text())
     now = schema()
@@ -68,7 +68,7 @@ def _includes(ours: Any, theirs: Any) -> bool:
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS.values() if kind.name != "CHECKSUMS"], ids=lambda kind: kind.name)
-def test_fields_of_a_later_version_are_passed_over(kind: Kind) -> None:
+def test_fields_of_a_later_version_are_ignored(kind: Kind) -> None:
     if not kind.name.isupper():
         later = kind.example + LATER_FIELDS
     else:

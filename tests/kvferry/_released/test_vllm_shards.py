@@ -38,7 +38,7 @@ def part(ranks: int, rank: int, most_ranks: int, number: int, blocks: tuple[Bloc
 
 
 @given(RANKS, RANKS, RANKS)
-def test_each_part_comes_from_who_has_the_same_heads(ours: int, theirs: int, others: int) -> None:
+def test_each_shard_comes_from_the_rank_with_the_same_heads(ours: int, theirs: int, others: int) -> None:
     most = max(ours, theirs, others)
     blocks = (BlockId(2), BlockId(0))
     taken = set()
@@ -53,7 +53,7 @@ def test_each_part_comes_from_who_has_the_same_heads(ours: int, theirs: int, oth
     assert taken == set(range(most)), "each is asked for once"
 
 
-def test_equal_engines_hand_their_heads_over_as_one() -> None:
+def test_engines_of_equal_tp_size_hand_off_their_heads_as_one_shard() -> None:
     shape, _ = pool(4, 3)
     parts = assign_shards(3, 4, 0)
     assert parts == HeadShards(3, 4)
@@ -64,7 +64,7 @@ def test_equal_engines_hand_their_heads_over_as_one() -> None:
     assert [ranks for ranks in range(9) if parts.fit(ranks)] == [4]
 
 
-def test_what_cannot_be_cut_is_refused() -> None:
+def test_heads_that_cannot_be_sharded_are_refused() -> None:
     with pytest.raises(ConfigError, match="cannot be 3 for an engine of 2 ranks"):
         assign_shards(0, 2, 3)
     shape, _ = pool(2, 0)

@@ -18,7 +18,7 @@ LAYERS = 32
 
 
 @given(st.integers(1, 20_000), st.integers(0, 20_000), st.integers(16, 8192), st.sampled_from([16, 32, 128]))
-def test_whole_blocks_are_shared_or_nothing(tokens: int, known: int, step: int, block: int) -> None:
+def test_split_point_is_on_a_block_boundary_or_at_the_end_of_the_prompt(tokens: int, known: int, step: int, block: int) -> None:
     known = min(known, tokens - 1) // block * block
     end = choose_split_point(tokens, known, step, block)
     assert known < end <= tokens
@@ -41,14 +41,14 @@ def seconds(tokens: int, known: int, cost: Callable[[int], float]) -> float:
 
 @pytest.mark.parametrize("power", [1, 2])
 @pytest.mark.parametrize(("tokens", "known", "most"), [(1100, 0, 0.72), (3000, 0, 0.7), (4096, 0, 0.79), (8000, 4000, 0.72)])
-def test_long_prompts_take_less_time_than_with_one_engine(power: int, tokens: int, known: int, most: float) -> None:
+def test_split_prefill_of_a_long_prompt_is_faster_than_one_engine(power: int, tokens: int, known: int, most: float) -> None:
     def cost(end: int) -> float:
         return float(end**power)
 
     assert seconds(tokens, known, cost) <= most * (cost(tokens) - cost(known))
 
 
-def test_what_another_engine_computes_is_asked_once_and_forgotten_with_the_request() -> None:
+def test_split_point_is_queried_once_and_forgotten_with_the_request() -> None:
     shares = SplitPoints()
     source = Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
     assert shares.tokens(R, source) is None

@@ -29,7 +29,7 @@ def rows_of(*flags: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
 
 
 @pytest.mark.slow
-def test_rows_and_ratios_as_json() -> None:
+def test_json_output_has_rows_and_ratios() -> None:
     pytest.importorskip("kvferry.transfer.native._core", reason="the native core, which has the baselines, is not built")
     rows, ratios = rows_of("--sizes=4KiB,64KiB", "--total=2MiB", "--rounds=2", "--limit")
     contenders = {("kvferry", "shm"), ("kvferry", "tcp"), ("limit", "shm"), ("limit", "tcp")}
@@ -59,7 +59,7 @@ def test_rows_and_ratios_as_json() -> None:
 
 
 @pytest.mark.slow
-def test_other_patterns() -> None:
+def test_contiguous_many_and_layers_patterns_are_measured() -> None:
     rows, _ = rows_of(
         "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous,many", "--patterns=layers", "--compute-ms=0.1"
     )
@@ -109,7 +109,7 @@ def test_a_chart_is_drawn(tmp_path: Path) -> None:
         ("--plot=missing/chart.svg", "missing does not exist"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(flag: str, says: str, capsys) -> None:
+def test_invalid_benchmark_options_are_refused(flag: str, says: str, capsys) -> None:
     assert main(["bench", "transfer", flag]) == 2
     output = capsys.readouterr()
     assert says in output.err

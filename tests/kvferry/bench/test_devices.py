@@ -35,11 +35,11 @@ AFAR = port("afar", "192.168.0.1/24")
         ([ONE, TWO], ("two", "two"), [("two", "10.0.0.2")] * 2),
     ],
 )
-def test_the_ports_chosen(ports: list[Port], names: tuple[str, ...], chosen: list[tuple[str, str]]) -> None:
+def test_ports_are_chosen_for_both_ends(ports: list[Port], names: tuple[str, ...], chosen: list[tuple[str, str]]) -> None:
     assert [(end.port.device, end.host) for end in choose_ports(ports, names)] == chosen
 
 
 @pytest.mark.parametrize("names", [("one",), ("one", "three"), ("one", "lo")])
-def test_ports_that_cannot_be_chosen(names: tuple[str, ...]) -> None:
+def test_impossible_choice_of_ports_is_refused(names: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
         choose_ports([LOOPBACK, ONE], names)

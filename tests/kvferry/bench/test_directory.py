@@ -21,7 +21,7 @@ def run(*flags: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_rows_as_json() -> None:
+def test_json_output_has_a_row_for_each_measurement() -> None:
     kinds = ["embedded", "grpc"] + ["redis"] * (shutil.which("redis-server") is not None)
     done = run("--blocks=6000", "--nodes=10", f"--against={','.join(kinds)}")
     assert done.returncode == 0, done.stderr
@@ -52,7 +52,7 @@ def test_a_block_takes_less_than_64_bytes_in_redis() -> None:
         (["--against=x"], "or a redis:// URL"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(flags: list[str], why: str) -> None:
+def test_invalid_benchmark_options_are_refused(flags: list[str], why: str) -> None:
     done = run(*flags)
     assert done.returncode == 2
     assert why in done.stderr

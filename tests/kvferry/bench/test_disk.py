@@ -29,6 +29,6 @@ def test_both_directions_are_measured_beside_bare_requests(tmp_path: Path, capsy
         (["--disk-dir=/tmp", "--total=1KiB"], "--total must be at least 720KiB"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(arguments: list[str], why: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_benchmark_options_are_refused(arguments: list[str], why: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "disk", *arguments]) == 2
     assert why in capsys.readouterr().err

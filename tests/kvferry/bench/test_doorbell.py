@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvferry.bench.doorbell.latency import measure_doorbell
 
 
-def test_what_is_rung_by_one_process_is_timed_in_the_other() -> None:
+def test_doorbell_latency_is_measured_between_two_processes() -> None:
     cost = measure_doorbell(layers=30)
     for median, worst in (cost.first, cost.next, cost.heard):
         assert 0 < median <= worst

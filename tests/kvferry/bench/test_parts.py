@@ -58,7 +58,7 @@ def carry_out(regions: Regions, task: Workload) -> None:
     batches=st.integers(1, 64),
     seed=st.integers(0, 1000),
 )
-def test_work_is_deterministic_disjoint_and_stays_in_its_halves(
+def test_workload_is_deterministic_disjoint_and_stays_in_its_half_of_the_region(
     op: Op, pattern: BenchPattern, pages: int, batches: int, seed: int
 ) -> None:
     batches = min(batches, pages)
@@ -96,7 +96,7 @@ def test_everything_covers_both_halves_once() -> None:
 
 @pytest.mark.parametrize("op", Op)
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_what_arrived_whole_passes(regions: Regions, op: Op, pattern: BenchPattern) -> None:
+def test_validation_passes_an_intact_transfer(regions: Regions, op: Op, pattern: BenchPattern) -> None:
     task = work(op, batches=4, pattern=pattern)
     check = regions.before(task)
     carry_out(regions, task)
@@ -119,7 +119,7 @@ def test_one_wrong_byte_is_caught(regions: Regions, op: Op) -> None:
             check.verify()
 
 
-def test_a_page_that_never_came_is_caught(regions: Regions) -> None:
+def test_a_missing_page_is_caught(regions: Regions) -> None:
     carry_out(regions, work())  # an earlier round's bytes do not pass for this one's
     check = regions.before(work())
     with pytest.raises(WrongBytesError, match="32 of 32 pages are wrong, the first is page 0, which was never written"):
@@ -165,7 +165,7 @@ def plan(regions: Regions, directory: FilePath, path: Path) -> ChildSpec:
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
-def test_a_pair_moves_both_ways_and_tells_what_it_took(regions: Regions, tmp_path: FilePath, path: Path) -> None:
+def test_a_pair_transfers_both_ways_and_reports_its_time(regions: Regions, tmp_path: FilePath, path: Path) -> None:
     pair = Pair(plan(regions, tmp_path, path))
     try:
         for number, op in enumerate(Op):
@@ -181,7 +181,7 @@ def test_a_pair_moves_both_ways_and_tells_what_it_took(regions: Regions, tmp_pat
         pair.close()
 
 
-def test_a_pair_is_stopped_while_it_is_not_its_turn(regions: Regions, tmp_path: FilePath) -> None:
+def test_a_pair_is_suspended_outside_its_turn(regions: Regions, tmp_path: FilePath) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     try:
         pids = [child.pid for child in pair._children]
@@ -193,7 +193,7 @@ def test_a_pair_is_stopped_while_it_is_not_its_turn(regions: Regions, tmp_path: 
     assert not any(FilePath(f"/proc/{pid}").exists() for pid in pids)
 
 
-def test_a_child_that_dies_is_told_of(regions: Regions, tmp_path: FilePath) -> None:
+def test_death_of_a_child_is_reported(regions: Regions, tmp_path: FilePath) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     try:
         os.kill(pair._initiator.pid, signal.SIGSEGV)
@@ -203,7 +203,7 @@ def test_a_child_that_dies_is_told_of(regions: Regions, tmp_path: FilePath) -> N
         pair.close()
 
 
-def test_a_child_that_hangs_is_given_up_and_killed(regions: Regions, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_child_is_killed(regions: Regions, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     pid = pair._target.pid
     monkeypatch.setattr(processes, "_REPLY_TIMEOUT_SECONDS", 0.3)
@@ -241,7 +241,7 @@ def test_ratios_take_the_worse_of_read_and_write() -> None:
     assert found.p50 == pytest.approx(0.5)
 
 
-def test_enough_streams_are_the_fewest_near_the_best_for_each_size() -> None:
+def test_recommended_streams_are_the_fewest_near_the_best_for_each_size() -> None:
     rates: dict[int, dict[int, tuple[float | None, float | None]]] = {
         4096: {1: (1.0, 8.0), 2: (3.9, 8.0), 4: (4.0, 8.0), 8: (4.1, 7.0)},
         65536: {1: (9.6, 9.6), 2: (9.4, 9.4), 4: (10.0, 10.0), 8: (None, None)},
@@ -265,7 +265,7 @@ def test_a_row_has_medians() -> None:
     assert found.p99_us == pytest.approx(100)
 
 
-def test_a_contender_that_dies_is_out_and_the_others_go_on(tmp_path: FilePath) -> None:
+def test_a_contender_that_dies_is_dropped_and_the_others_continue(tmp_path: FilePath) -> None:
     config = BenchConfig(sizes=(SIZE,), total=64 * SIZE, rounds=2)
     conductor = Runner(config, Regions(region_bytes(config.total, config.sizes)), tmp_path)
     steps = 0

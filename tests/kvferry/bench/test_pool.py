@@ -9,7 +9,7 @@ from kvferry.cli import main
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_a_small_pool_turns_over(capsys):
+def test_pool_benchmark_measures_a_small_pool_under_eviction(capsys):
     assert main(["bench", "pool", "--blocks=16384", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["blocks"] == 16384

@@ -38,7 +38,7 @@ async def test_decode_without_prefill_fails_the_benchmark():
 
 
 @pytest.mark.slow
-def test_small_run(capsys):
+def test_small_run_reports_hit_ratio_and_load_balance(capsys):
     flags = "--rounds=1 --chats=1 --streams=2 --output-tokens=3 --instances=6 --decisions=20 --long-tokens=5000 --json"
     assert main(["bench", "router", *flags.split()]) == 0
     result = json.loads(capsys.readouterr().out)

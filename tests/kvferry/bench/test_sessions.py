@@ -105,7 +105,7 @@ def test_engines_differ_only_in_their_connector_and_send_no_telemetry(tmp_path):
     assert all(("DO_NOT_TRACK", "1") in engine.environment for engine in engines)
 
 
-def test_summaries():
+def test_summaries_have_ttft_hit_ratio_and_output_differences():
     none, ours, other = SUMMARIES
     assert (none.ttft_mean, none.ttft_p50, none.ttft_by_turn, none.cpu) == (4, 4, (2, 6), 1.5)
     assert (none.hit_ratio, ours.hit_ratio) == (0, 10 / 25)

@@ -49,7 +49,7 @@ def row_of(found: dict[str, Any], what: str) -> dict[str, Any]:
     return row
 
 
-def test_this_machine_which_runs_these_tests_can_serve(capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_passes_on_this_machine(capsys: pytest.CaptureFixture[str]) -> None:
     status, found = run_json(capsys)
     assert (status, found["serves"]) == (0, True)
     assert {"what", "state", "why", "hint", "needed"} == set(found["rows"][0])
@@ -61,7 +61,7 @@ def test_this_machine_which_runs_these_tests_can_serve(capsys: pytest.CaptureFix
     assert (row_of(found, "native core")["state"] == "ok") is (native.DETAIL == "native core")
 
 
-def test_the_table_says_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_shows_the_state_of_every_check(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--port=0", "--pool-bytes=64KiB"]) == 0
     shown = capsys.readouterr().out
     for row in examine(DoctorConfig(port=0, pool_bytes=64 << 10)):
@@ -100,14 +100,14 @@ def test_options_accept_ordinary_spellings(capsys: pytest.CaptureFixture[str]) -
     assert "after 0.05 s" in row_of(found, "other host")["why"]
 
 
-def test_an_arena_larger_than_the_machine(capsys: pytest.CaptureFixture[str]) -> None:
+def test_arena_larger_than_the_memory_fails_the_check(capsys: pytest.CaptureFixture[str]) -> None:
     status, found = run_json(capsys, "--pool-bytes=1024TiB")
     assert (status, found["serves"]) == (1, False)
     assert "--pool-bytes" in row_of(found, "memory")["hint"]
 
 
 @pytest.mark.parametrize("target", ["redis://127.0.0.1:{}", "127.0.0.1:{}", "unix:/nowhere/at/all", "carrier://pigeon"])
-def test_a_directory_that_does_not_answer(target: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_directory_fails_the_check(target: str, capsys: pytest.CaptureFixture[str]) -> None:
     with reserve_closed_port() as port:
         status, found = run_json(capsys, f"--directory={target.format(port)}")
     row = row_of(found, "directory")
@@ -115,7 +115,7 @@ def test_a_directory_that_does_not_answer(target: str, capsys: pytest.CaptureFix
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_a_redis_that_answers(tmp_path: Path) -> None:
+def test_reachable_redis_passes_the_check(tmp_path: Path) -> None:
     server = RedisServer(tmp_path)
     try:
         deadline = time.monotonic() + 20
@@ -156,7 +156,7 @@ def test_password_is_not_printed_in_errors(flag: str, password: str, capsys: pyt
     assert "s3cret" not in "".join(capsys.readouterr())
 
 
-def test_no_memfd_means_slow_arenas_that_dev_shm_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_memfd_arenas_are_slow_and_limited_by_dev_shm(monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(name: str, flags: int = 0) -> int:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
@@ -167,7 +167,7 @@ def test_no_memfd_means_slow_arenas_that_dev_shm_bounds(monkeypatch: pytest.Monk
     assert "remount" in rows["/dev/shm"].hint
 
 
-def test_dev_shm_that_is_absent_matters_only_without_memfd(tmp_path: Path) -> None:
+def test_missing_dev_shm_matters_only_without_memfd(tmp_path: Path) -> None:
     assert memory.dev_shm(1, True, tmp_path).prevents_serving
     assert not memory.dev_shm(1, False, tmp_path).prevents_serving
 
@@ -181,7 +181,7 @@ def machine(root: Path, files: dict[str, str]) -> Path:
 
 
 @pytest.mark.parametrize(("free", "state"), [(1024, CheckState.OK), (511, CheckState.SLOW), (0, CheckState.SLOW)])
-def test_huge_pages_have_to_hold_the_arena(free: int, state: CheckState, tmp_path: Path) -> None:
+def test_huge_pages_must_be_enough_for_the_arena(free: int, state: CheckState, tmp_path: Path) -> None:
     info = f"MemAvailable: 1 kB\nHugepagesize: 2048 kB\nHugePages_Free: {free}\nHugePages_Rsvd: 0\n"
     row = memory.huge_pages(GIB, machine(tmp_path, {"proc/meminfo": info}))
     assert row.state is state
@@ -198,12 +198,12 @@ def test_huge_pages_have_to_hold_the_arena(free: int, state: CheckState, tmp_pat
         ("[always] within_size advise never deny force\n", CheckState.OK),
     ],
 )
-def test_transparent_huge_pages(text: str, state: CheckState, tmp_path: Path) -> None:
+def test_transparent_huge_page_mode_is_reported(text: str, state: CheckState, tmp_path: Path) -> None:
     root = machine(tmp_path, {"sys/kernel/mm/transparent_hugepage/shmem_enabled": text})
     assert memory.transparent_huge_pages(root).state is state
 
 
-def test_a_kernel_without_transparent_huge_pages(tmp_path: Path) -> None:
+def test_kernel_without_transparent_huge_pages_is_reported_as_slow(tmp_path: Path) -> None:
     assert memory.transparent_huge_pages(tmp_path).state is CheckState.SLOW
 
 
@@ -215,7 +215,7 @@ def test_a_kernel_without_transparent_huge_pages(tmp_path: Path) -> None:
         ("raise OSError('no libc here')", "no libc here"),
     ],
 )
-def test_reading_peers_that_is_refused(reader: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_denied_access_to_peer_memory_does_not_prevent_serving(reader: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "_READER", reader)
     row = memory.reading_peers()
     assert row.state is CheckState.MISSING
@@ -223,14 +223,14 @@ def test_reading_peers_that_is_refused(reader: str, said: str, monkeypatch: pyte
     assert not row.prevents_serving
 
 
-def test_descriptors_that_do_not_arrive_prevent_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_pass_descriptors_prevents_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.recv_fds", lambda sock, size, count: (b"x", [], 0, None))
     row = network.descriptor_passing()
     assert row.prevents_serving
     assert "without the descriptor" in row.why
 
 
-def test_unix_sockets_that_cannot_be_made_prevent_serving(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_failure_to_create_unix_sockets_prevents_serving(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     deep = tmp_path / ("x" * 100)  # a socket's whole name has at most 107 bytes
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))
@@ -264,7 +264,7 @@ sys.exit(doctor() != doctor())
 """
 
 
-def test_nothing_is_left_open() -> None:
+def test_doctor_leaks_no_descriptors() -> None:
     """In a process of its own: in this one, what earlier tests left may be closed at any time."""
     assert subprocess.run([sys.executable, "-c", _TWICE], stdout=subprocess.DEVNULL, timeout=60, check=False).returncode == 0
 
@@ -297,7 +297,7 @@ def test_tcp_beside_an_active_port_fails(device, flags, status, tmp_path, monkey
     assert (found_status, row_of(found, "RDMA")["state"]) == (status, "missing")
 
 
-def test_rdma_ports_that_cannot_be_used_say_why(tmp_path: Path) -> None:
+def test_unusable_rdma_ports_are_reported_with_the_cause(tmp_path: Path) -> None:
     root = machine(tmp_path, {"proc/self/status": "CapEff:\t0000000000004000\n"})
     add_device(root, "siw0", {}, node="4: RNIC")
     add_device(root, "mlx5_0", {}, state="1: DOWN")
@@ -330,7 +330,7 @@ def test_a_port_that_links_would_refuse_is_not_ok(
 
 
 @pytest.mark.parametrize(("limit", "state"), [(GIB, CheckState.OK), (GIB - 1, CheckState.MISSING)])
-def test_an_arena_has_to_be_locked_for_rdma(
+def test_memlock_limit_must_cover_the_arena_for_rdma(
     limit: int, state: CheckState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda kind: (limit, limit))
@@ -353,14 +353,14 @@ def test_an_arena_has_to_be_locked_for_rdma(
         ),
     ],
 )
-def test_whether_cards_reach_gpus(files: dict[str, str], state: CheckState | None, tmp_path: Path) -> None:
+def test_gpudirect_support_is_detected(files: dict[str, str], state: CheckState | None, tmp_path: Path) -> None:
     root = machine(tmp_path, {"proc/self/status": "", **files})
     add_device(root, "siw0", {}, node="4: RNIC")
     found = [row.state for row in rdma.examine(GIB, False, root) if row.what == "GPUDirect"]
     assert found == ([] if state is None else [state])
 
 
-def test_gpus_are_named_by_what_their_drivers_show(tmp_path: Path) -> None:
+def test_gpus_are_named_as_their_drivers_report_them(tmp_path: Path) -> None:
     assert software.gpu(tmp_path).state is CheckState.MISSING
     root = machine(
         tmp_path, {"proc/driver/nvidia/gpus/0000:01:00.0/information": "Model: \t\t NVIDIA H200\nIRQ: 5\n", "dev/kfd": ""}
@@ -379,7 +379,7 @@ def test_gpus_are_named_by_what_their_drivers_show(tmp_path: Path) -> None:
         ({}, CheckState.OK, None),
     ],
 )
-def test_cores_are_those_of_the_quota(
+def test_core_count_follows_the_cpu_quota(
     files: dict[str, str], state: CheckState, quota: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
@@ -388,7 +388,7 @@ def test_cores_are_those_of_the_quota(
     assert row.why == ("8" if quota is None else f"8, of which the container's quota allows {quota}")
 
 
-def test_packages_that_are_absent_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_packages_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     wanted = ["rich>=13", 'pytest>=8; extra == "router"', "no-such-thing[x]>=1; extra == 'router'", 'nor-this; extra == "other"']
     monkeypatch.setattr("importlib.metadata.requires", lambda name: wanted)
     row = software.packages("router", "the router")
@@ -397,7 +397,7 @@ def test_packages_that_are_absent_are_named(monkeypatch: pytest.MonkeyPatch) -> 
     assert row.hint == "pip install 'kvferry[router]'"
 
 
-def test_only_what_is_needed_and_missing_prevents_serving() -> None:
+def test_only_a_failed_required_check_prevents_serving() -> None:
     preventing = [
         (state, needed)
         for state in CheckState

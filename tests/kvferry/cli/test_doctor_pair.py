@@ -94,7 +94,7 @@ def test_hosts_without_devices_still_measure_tcp(machine: Path) -> None:
             assert rows["RDMA to 127.0.0.1"].prevents_serving is needed
 
 
-def test_a_pair_that_fails_is_told_on_both_sides_and_others_go_on(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_pair_is_reported_on_both_hosts_and_the_others_continue(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add(machine, "mlx5_0", "mlx5_1")
     once = threading.Semaphore(1)
 
@@ -114,7 +114,7 @@ def test_a_pair_that_fails_is_told_on_both_sides_and_others_go_on(machine: Path,
         assert rows["RDMA to 127.0.0.1"].why == "usable port pairs: mlx5_1/1 ↔ mlx5_1/1"
 
 
-def test_no_pair_that_works_prevents_serving_where_rdma_is_required(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_required_rdma_without_a_working_pair_prevents_serving(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(port: Port) -> None:
         raise ConfigError(f"{port} cannot be opened")
 
@@ -134,7 +134,7 @@ def test_no_pair_that_works_prevents_serving_where_rdma_is_required(machine: Pat
         (4096, 1024, CheckState.SLOW, "the other host's"),
     ],
 )
-def test_mtus_that_differ_are_slow(here: int, there: int, state: CheckState, whose: str) -> None:
+def test_unequal_mtus_are_reported_as_slow(here: int, there: int, state: CheckState, whose: str) -> None:
     row = pair.judge_mtu("x", here, there)
     assert row.state is state
     assert f"local MTU {here}, remote MTU {there}" in row.why
@@ -216,7 +216,7 @@ def impostor() -> Iterator[Callable[[bytes], str]]:
         ),
     ],
 )
-def test_who_is_no_doctor_is_not_believed(says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path) -> None:
+def test_peer_that_is_not_a_doctor_is_rejected(says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path) -> None:
     add(machine, "mlx5_0")
     *_, last = pair.examine("", impostor(says), SECONDS, False)
     assert (last.what, last.prevents_serving) == ("other host", True)
@@ -233,7 +233,7 @@ def test_who_is_no_doctor_is_not_believed(says: bytes, why: str, impostor: Calla
         ["--wait=0", "--peer=127.0.0.1:1"],
     ],
 )
-def test_addresses_that_cannot_be(flags: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_addresses_are_usage_errors(flags: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--port=0", *flags]) == 2
     assert flags[0].partition("=")[0] in capsys.readouterr().err
 
@@ -241,7 +241,7 @@ def test_addresses_that_cannot_be(flags: list[str], capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     ("flag", "other"), [("--listen=127.0.0.1:0", "--peer 127.0.0.1:"), ("--peer=127.0.0.1:{}", "--listen 0.0.0.0:{}")]
 )
-def test_a_host_that_stays_alone_is_told_what_to_run_on_the_other(
+def test_host_without_a_peer_prints_the_command_for_the_other_host(
     flag: str, other: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with reserve_closed_port() as port:
@@ -253,6 +253,6 @@ def test_a_host_that_stays_alone_is_told_what_to_run_on_the_other(
     assert (f"kvferry doctor {other}" in shown.err) is flag.startswith("--listen")
 
 
-def test_who_leaves_at_once_is_a_peer_that_is_gone() -> None:
+def test_peer_that_disconnects_at_once_is_reported_as_lost() -> None:
     with pytest.raises(PeerUnavailableError, match="disconnected"):
         Talk(socket.socket())

@@ -40,7 +40,7 @@ def router() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("command", [["drain"], ["blocks", "drain"]], ids=" ".join)
-def test_a_name_that_nobody_knows_is_a_mistake_that_lists_the_known_ones(
+def test_unknown_node_name_is_an_error_that_lists_the_known_ones(
     router: str, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
     assert main([*command, "decode-7", "gone", f"--router={router}"]) == 2
@@ -56,7 +56,7 @@ def test_a_node_that_does_not_answer_is_not_drained(router: str, capsys: pytest.
     assert "did not reach its peer" in outcome["error"]
 
 
-def test_no_router_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_router_is_a_one_line_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["drain", "decode-0", "--router=http://127.0.0.1:1"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert "no router answers" in line

@@ -81,7 +81,7 @@ def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str
         assert command not in ("daemon", "up") or "1GiB" in " ".join(shown.split())
 
 
-def test_bench_lists_what_can_be_measured(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_lists_its_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     shown = capsys.readouterr().out
     assert all(f"\n  {bench} " in shown for bench in ("transfer", "reuse", "directory", "disk", "eviction"))
@@ -105,7 +105,7 @@ def test_a_reader_that_leaves_early_gets_no_traceback() -> None:
         assert done.returncode in ((0, 141) if arguments[0] == "daemon" else (141,))  # some versions of argparse do not care
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_flag_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == f"kvferry {__version__}\n"
 
@@ -131,7 +131,7 @@ def test_a_missing_extra_is_named(absent: str, named: bool) -> None:
     assert done.returncode == (2 if named else 1)
 
 
-def test_status_by_kind_of_error() -> None:
+def test_exit_status_depends_on_the_kind_of_error() -> None:
     assert exit_status(ConfigError("x")) == exit_status(MemoryUnavailableError("x")) == 2
     assert exit_status(InternalError("x")) == 1
 

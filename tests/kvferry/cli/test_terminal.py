@@ -30,14 +30,14 @@ def test_an_error_is_one_line(capsys):
     assert LITERAL in line
 
 
-def test_doctor(capsys, monkeypatch):
+def test_doctor_prints_markup_literally(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr(doctor, "examine", lambda _: [Row(TEXT, CheckState.MISSING, TEXT, TEXT, needed=True)])
     assert doctor.run(doctor.DoctorConfig()) == 1
     assert capsys.readouterr().out.count(LITERAL) == 4
 
 
-def test_links(capsys):
+def test_links_prints_markup_literally(capsys):
     link = {"sender": TEXT, "receiver": TEXT, "rail": TEXT, "error": TEXT}
     incident = {"state": "open", "summary": TEXT, "evidence": [TEXT]}
     print_matrix(new_console(), pb.LinkMatrix(links=[link], incidents=[incident], failures=[{"instance": TEXT, "error": TEXT}]))

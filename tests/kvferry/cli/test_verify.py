@@ -39,7 +39,7 @@ def test_every_engine_is_in_a_pair(num_prefills, num_decodes, num_dp, num_pairs)
         ("shm", 20e9, 0.9, 0, "slow"),
     ],
 )
-def test_speed(path, rate, added, port_rate, outcome):
+def test_speed_is_judged_against_the_port_rate(path, rate, added, port_rate, outcome):
     large = pb.AuditPromptResponse(path=path, bytes=1 << 28, transfer_seconds=(1 << 28) / rate, added_seconds=added, seconds=1)
     small = pb.AuditPromptResponse(path=path, bytes=1 << 10, transfer_seconds=0.001, added_seconds=0.001, seconds=0.1)
     assert judge_speed("route", [small, large], port_rate).outcome == outcome
@@ -112,7 +112,7 @@ async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers
         ("xyx", False, ("c → a", "not tested")),
     ],
 )
-async def test_peer_with_other_block_keys_is_passed_over(monkeypatch, keys, reads_peers, expected):
+async def test_peer_with_other_block_keys_is_skipped(monkeypatch, keys, reads_peers, expected):
     key_of = dict(zip("abc", keys, strict=True))
 
     async def call(request, response):

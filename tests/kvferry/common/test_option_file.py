@@ -24,7 +24,7 @@ def load(tmp_path):
     return load
 
 
-def test_documented_example(load, tmp_path):
+def test_documented_example_is_accepted(load, tmp_path):
     example = re.search(r"(?s)```toml\n(.*?)```", (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text())[1]
     router = load("router", example)
     daemon = load("daemon", example)
@@ -33,7 +33,7 @@ def test_documented_example(load, tmp_path):
     assert [(quota.namespace, quota.share) for quota in daemon.quota] == [("acme", 0.25)]
 
 
-def test_precedence(load):
+def test_flags_override_variables_which_override_the_file(load):
     text = "port = 1\n[router]\nport = 2"
     assert load("router", "port = 1").port == 1
     assert load("router", text).port == 2
@@ -43,7 +43,7 @@ def test_precedence(load):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_spellings(load, encoding):
+def test_file_accepts_ordinary_spellings(load, encoding):
     text = '[Router]\r\nSPLIT_PREFILL = "Idle"\r\n--prefill = ["a:1", "b:2"]\r\ndie_with_parent = true\r\nstop-seconds = 1.5'
     config = load("router", text.encode(encoding))
     assert (config.share_prompts, config.die_with_parent, config.stop_seconds) == (SharePrompts.IDLE, True, 1.5)
@@ -78,7 +78,7 @@ def test_errors_name_the_cause(load, text, message):
 
 
 @pytest.mark.parametrize(("path", "message"), [("/no/such.toml", "No such file"), ("/dev/zero", "4 MiB"), ("/", "directory")])
-def test_unreadable_files(path, message, capsys):
+def test_unreadable_file_is_refused(path, message, capsys):
     assert cli.main(["router", "--config", path]) == 2
     assert message in capsys.readouterr().err
 

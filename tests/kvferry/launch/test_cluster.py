@@ -33,7 +33,7 @@ async def test_processes_inherit_no_variable_that_would_be_a_flag(tmp_path: Path
     assert "[None, 'yes', 'too']" in cluster.log_path("child").read_text()
 
 
-def test_of_a_long_log_only_the_end_is_read(tmp_path: Path) -> None:
+def test_only_the_end_of_a_long_log_is_read(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text("of the life before\nkvferry: of long ago\n" + "a line\n" * 20_000)
     assert cluster_module._read_last_error(log, 19) == ""
@@ -43,7 +43,7 @@ def test_of_a_long_log_only_the_end_is_read(tmp_path: Path) -> None:
     assert cluster_module._read_last_error(log, log.stat().st_size) == ""
 
 
-def test_what_a_killed_process_has_left_is_removed_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_files_of_a_killed_process_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     program = f"""
 import signal, tempfile
@@ -73,7 +73,7 @@ with run_directory(None) as path:
         assert set(tmp_path.iterdir()) == {living, others}
 
 
-def test_starts_at_one_time_leave_each_other_s_directories_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_starts_keep_each_others_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
     def start(_: int) -> bool:

@@ -14,7 +14,7 @@ from kvferry.launch.vllm_cluster import vllm_processes
 from kvferry.types import Role
 
 
-def test_a_router_and_a_daemon_and_worker_for_each_place() -> None:
+def test_up_plans_a_router_and_a_sidecar_and_worker_for_each_instance() -> None:
     config = UpConfig(prefill=2, decode=1, path=PathPolicy.TCP, pool_bytes=1 << 20, prefill_block_tokens=32, chunk_tokens=64)
     specs = processes(config, Path("/run/k"), Path("/models/m"), 9000)
     assert [spec.name for spec in specs] == [
@@ -39,14 +39,14 @@ def test_a_router_and_a_daemon_and_worker_for_each_place() -> None:
     assert all("--die-with-parent=true" in spec.arguments for spec in specs)
 
 
-def test_chunks_are_a_matter_of_who_computes_prompts() -> None:
+def test_chunk_tokens_applies_only_to_prefill_workers() -> None:
     """On the others they would limit how many answers are generated at once."""
     specs = processes(UpConfig(chunk_tokens=8), Path("/run/k"), Path("/models/m"), 9000)
     chunked = [spec.name for spec in specs if "--chunk-tokens=8" in spec.arguments]
     assert chunked == ["prefill-0-worker"]
 
 
-def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_points_the_router_at_the_vllm_instances_that_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     config = UpConfig(prefill=2, decode=1, pool_bytes=1 << 20, context=512)
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"docs/start/vllm\.md"):
@@ -66,7 +66,7 @@ def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> N
     assert '"/run/k/decode-0"' in servers[2][-1]
 
 
-def test_vllms_of_up_have_stores_only_if_they_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_instances_have_stores_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     config = UpConfig(prefill=2, disk_dir=Path("/d"), object_url="s3://b")
     with pytest.raises(ConfigError, match=r"cannot use --disk-dir, --object-url:.*--store-bytes"):

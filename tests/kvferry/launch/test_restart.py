@@ -14,7 +14,7 @@ def test_delays_double_to_a_bound() -> None:
     assert delays == [RestartAfter(s) for s in (0.5, 1, 2, 4, 8, 10, 10)]
 
 
-def test_a_settled_life_starts_over() -> None:
+def test_long_uptime_resets_the_restart_delay() -> None:
     policy = RestartPolicy()
     for _ in range(4):
         policy.ended(1, 1.0)
@@ -22,14 +22,14 @@ def test_a_settled_life_starts_over() -> None:
     assert policy.ended(1, 1.0) == RestartAfter(1.0)
 
 
-def test_one_that_was_drained_comes_back_at_once_however_often() -> None:
+def test_drained_process_is_always_restarted_at_once() -> None:
     policy = RestartPolicy()
     assert [policy.ended(0, 1.0) for _ in range(9)] == [RestartAfter(0.5)] * 9
     assert policy.ended(1, 1.0) == RestartAfter(0.5)
 
 
 @given(st.lists(st.tuples(st.sampled_from([-9, -15, 0, 1, 2, 3]), st.floats(0, 100)), max_size=30))
-def test_a_mistake_ends_what_has_never_worked(lives: list[tuple[int, float]]) -> None:
+def test_usage_error_is_final_for_a_process_that_has_never_run(lives: list[tuple[int, float]]) -> None:
     policy = RestartPolicy()
     policy.ended(-9, 1.0)
     assert policy.ended(2, 1.0) == GiveUp()

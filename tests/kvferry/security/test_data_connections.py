@@ -39,7 +39,7 @@ def greet(writer, expected):
 
 
 @on_both_paths
-def test_sidecar_is_welcomed(target, path):
+def test_sidecar_with_a_valid_certificate_is_accepted(target, path):
     with Writer(target, path) as writer:
         assert greet(writer, target.address).identity.address == target.address
 

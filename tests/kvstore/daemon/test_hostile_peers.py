@@ -182,7 +182,7 @@ def scribbled_ring(world: Scene) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_nonsense_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
+async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:
         target = world.target
         receiver = world.receiver

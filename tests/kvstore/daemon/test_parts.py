@@ -45,9 +45,7 @@ NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", 
     cached=st.integers(0, 30),
     owed=st.integers(0, 30),
 )
-def test_the_owed_part_of_a_span_is_its_tokens_that_the_grant_takes(
-    first: int, count: int, layers: int, cached: int, owed: int
-) -> None:
+def test_span_is_clipped_to_the_uncached_tokens_of_its_grant(first: int, count: int, layers: int, cached: int, owed: int) -> None:
     grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (), cached + owed, cached)
     part = clip_span(PagesReady(5, layers, first, count), grant)
     expected = [t for t in range(first, first + count) if cached <= t < cached + owed] if layers else []
@@ -84,7 +82,7 @@ class FlakyDirectory(EmbeddedDirectory):
         await asyncio.wait_for(self.called.wait(), 30)
 
 
-async def test_an_announcer_outlives_a_directory_that_is_down_and_says_so_once(
+async def test_announcer_survives_a_directory_outage_and_logs_it_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announcer_module, "ANNOUNCE_SECONDS", 0.02)
@@ -136,7 +134,7 @@ async def test_an_announcer_stops_even_when_a_change_comes_at_the_same_moment() 
     assert done
 
 
-async def test_memory_goes_to_our_own_user_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_memory_is_shared_only_with_the_same_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     arena = create_arena(4096, None)
     path = tmp_path / "memory.sock"
     server = MemorySocket(path, arena)
@@ -162,7 +160,7 @@ async def test_memory_goes_to_our_own_user_only(tmp_path: Path, monkeypatch: pyt
     arena.close()
 
 
-async def test_who_asks_for_memory_while_there_are_no_descriptors_waits(
+async def test_request_for_memory_waits_while_descriptors_are_exhausted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(sockets, "_PAUSE_SECONDS", 0.0)
@@ -185,7 +183,7 @@ async def test_who_asks_for_memory_while_there_are_no_descriptors_waits(
     arena.close()
 
 
-async def test_work_waits_while_the_machine_gives_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_work_waits_while_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk whose work failed would be given up, and a pool that could not be closed would let no other worker in."""
     start = threading.Thread.start
     refused: list[threading.Thread] = []
@@ -203,7 +201,7 @@ async def test_work_waits_while_the_machine_gives_no_thread(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("lacking", ["descriptors", "threads"])
-async def test_a_worker_tries_again_where_there_is_no_doorbell_now(lacking: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_to_create_a_doorbell_is_retryable(lacking: str, monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[int] = []
 
     def rung(*descriptors: int) -> Doorbell:
@@ -237,7 +235,7 @@ async def test_a_worker_tries_again_where_there_is_no_doorbell_now(lacking: str,
         ("unix:/run/d.sock", "127.0.0.1:0", "", False),
     ],
 )
-def test_a_daemon_that_others_find_and_cannot_reach_says_so(
+def test_sidecar_warns_if_it_announces_an_unreachable_address(
     caplog: pytest.LogCaptureFixture, directory: str, listen: str, advertise: str, hidden: bool
 ) -> None:
     config = DaemonConfig(node="n", socket_dir=Path("/s"), directory=directory, listen=listen, advertise=advertise)
@@ -246,7 +244,7 @@ def test_a_daemon_that_others_find_and_cannot_reach_says_so(
     assert "secret" not in caplog.text
 
 
-def test_a_socket_directory_is_one_daemon_s_and_private(tmp_path: Path) -> None:
+def test_socket_directory_is_private_to_one_sidecar(tmp_path: Path) -> None:
     place = SocketDir(tmp_path / "a" / "s")
     assert place.path.stat().st_mode & 0o777 == 0o700
     with pytest.raises(ConfigError, match="another sidecar is running"):
@@ -258,7 +256,7 @@ def test_a_socket_directory_is_one_daemon_s_and_private(tmp_path: Path) -> None:
     SocketDir(tmp_path / "a" / "s").close()
 
 
-def test_what_cannot_be_a_socket_directory(tmp_path: Path) -> None:
+def test_invalid_socket_directory_is_refused(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir(mode=0o755)
     with pytest.raises(ConfigError, match=r"mode is 0755.*chmod 700"):

@@ -67,16 +67,14 @@ async def stops_and_withdraws_at_once(folder: Path) -> bool:
         return at_once and withdrawn
 
 
-async def test_it_stops_at_once_withdraws_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_sidecar_stops_promptly_deregisters_and_leaves_no_files(tmp_path: Path) -> None:
     for _ in range(3):  # the machine may stand still for longer than either may take
         if await stops_and_withdraws_at_once(tmp_path):
             return
     pytest.fail("it was late three times")
 
 
-async def test_a_daemon_that_is_stopped_is_given_up_even_after_a_long_silence(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_frozen_sidecar_is_detected_even_after_a_long_idle_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The pings that tell it come faster here, so that several go unanswered by anything but pings before it stops."""
     monkeypatch.setattr(rpc, "_OPTIONS", (("grpc.keepalive_time_ms", 1_000), *rpc._OPTIONS))
     async with daemon_and_directory(tmp_path) as (daemon, directory):
@@ -92,7 +90,7 @@ async def test_a_daemon_that_is_stopped_is_given_up_even_after_a_long_silence(
             assert time.monotonic() - stopped < 30  # and not after a minute
 
 
-async def test_sockets_of_a_killed_daemon_are_taken_over_and_those_of_a_live_one_are_not(tmp_path: Path) -> None:
+async def test_sockets_of_a_killed_sidecar_are_reused_but_not_those_of_a_live_one(tmp_path: Path) -> None:
     async with daemon_and_directory(tmp_path) as (daemon, directory):
         first = await daemon.ready(directory)
         line = await asyncio.to_thread(refusal, f"--socket-dir={daemon.socket_dir}")
@@ -106,7 +104,7 @@ async def test_sockets_of_a_killed_daemon_are_taken_over_and_those_of_a_live_one
             pass
 
 
-async def test_it_announces_worker_and_change_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sidecar_announces_its_worker_and_changes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announcer, "ANNOUNCE_SECONDS", 1000.0)  # so that nothing but the change itself is told
     monkeypatch.setattr(announcer, "TTL_SECONDS", 1000.0)
     async with daemons(tmp_path, "n") as (directory, (daemon,)):
@@ -120,7 +118,7 @@ async def test_it_announces_worker_and_change_at_once(tmp_path: Path, monkeypatc
         await eventually(lambda: shows(None), "no worker")
 
 
-async def test_it_goes_on_when_the_directory_comes_back(tmp_path: Path) -> None:
+async def test_sidecar_recovers_when_the_directory_returns(tmp_path: Path) -> None:
     async def said(daemon: Daemon) -> bool:
         return CANNOT in daemon.log.read_text()
 
@@ -137,7 +135,7 @@ async def test_it_goes_on_when_the_directory_comes_back(tmp_path: Path) -> None:
             await daemon.close()
 
 
-async def test_it_announces_itself_in_redis_again_after_a_flush_and_a_crash_of_redis(tmp_path: Path) -> None:
+async def test_sidecar_registers_again_after_redis_is_flushed_or_crashes(tmp_path: Path) -> None:
     if shutil.which("redis-server") is None:
         pytest.skip("redis-server is not installed (apt-get install redis-server)")
     server = RedisServer(tmp_path)
@@ -167,7 +165,7 @@ async def test_it_announces_itself_in_redis_again_after_a_flush_and_a_crash_of_r
         server.kill()
 
 
-def test_an_occupied_port_is_one_line_and_leaves_nothing(tmp_path: Path) -> None:
+def test_occupied_port_is_a_one_line_error_and_leaves_no_files(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         for flag in ("--listen", "--data-listen"):
@@ -177,7 +175,7 @@ def test_an_occupied_port_is_one_line_and_leaves_nothing(tmp_path: Path) -> None
             assert list((tmp_path / "s").iterdir()) == []
 
 
-def test_too_much_memory_is_one_line_with_both_sizes(tmp_path: Path) -> None:
+def test_oversized_arena_is_a_one_line_error_with_both_sizes(tmp_path: Path) -> None:
     line = refusal(f"--socket-dir={tmp_path / 's'}", "--pool-bytes=100TiB")
     assert "needs 104857600.0 MiB" in line
     assert "--pool-bytes" in line
@@ -196,11 +194,11 @@ def test_too_much_memory_is_one_line_with_both_sizes(tmp_path: Path) -> None:
         (["--directory=http://x"], "--directory-listen"),
     ],
 )
-def test_settings_that_cannot_work_are_one_line(tmp_path: Path, flags: list[str], message: str) -> None:
+def test_invalid_settings_are_one_line_errors(tmp_path: Path, flags: list[str], message: str) -> None:
     assert message in refusal(f"--socket-dir={tmp_path / 's'}", "--pool-bytes=1MiB", *flags)
 
 
-def test_it_stops_while_it_still_takes_its_memory(tmp_path: Path) -> None:
+def test_sidecar_can_be_stopped_while_it_allocates_memory(tmp_path: Path) -> None:
     code = (
         "import sys, time\n"
         "from kvferry.cli import main\n"
@@ -218,7 +216,7 @@ def test_it_stops_while_it_still_takes_its_memory(tmp_path: Path) -> None:
     assert list((tmp_path / "s").iterdir()) == []
 
 
-def test_it_ends_with_the_process_that_started_it(tmp_path: Path) -> None:
+def test_sidecar_exits_with_its_parent_process(tmp_path: Path) -> None:
     flags = ["daemon", "--node=n", "--directory=unix:/nowhere/d.sock", f"--socket-dir={tmp_path / 's'}", "--pool-bytes=1MiB"]
     code = (
         "import subprocess, sys, time\n"

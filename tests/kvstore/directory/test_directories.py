@@ -126,7 +126,7 @@ async def test_a_later_announcement_replaces_and_renews(fresh: Opened) -> None:
     assert await fresh.directory.nodes() == (A,)
 
 
-async def test_what_is_not_announced_again_vanishes(fresh: Opened) -> None:
+async def test_entry_expires_unless_it_is_announced_again(fresh: Opened) -> None:
     await fresh.directory.announce(A, 0.3)
     await fresh.directory.announce(B, 60)
     await fresh.directory.report(InventoryReport(A.address, tuple(CHAIN)))
@@ -137,7 +137,7 @@ async def test_what_is_not_announced_again_vanishes(fresh: Opened) -> None:
     assert await fresh.directory.locate(CHAIN) == ()
 
 
-async def test_incarnations_are_apart(fresh: Opened) -> None:
+async def test_incarnations_of_a_node_are_listed_separately(fresh: Opened) -> None:
     directory = fresh.directory
     await directory.announce(A2, 60)
     await directory.announce(A, 60)
@@ -150,7 +150,7 @@ async def test_incarnations_are_apart(fresh: Opened) -> None:
     assert await directory.locate(CHAIN) == await fresh.other.locate(CHAIN) == (Replica(A2.address, 5),)
 
 
-async def test_who_stores_most_of_a_chain_comes_first(fresh: Opened) -> None:
+async def test_node_with_the_longest_prefix_is_located_first(fresh: Opened) -> None:
     for each in (A, B, C):
         await fresh.directory.announce(each, 60)
     await fresh.directory.report(InventoryReport(A.address, tuple(CHAIN[:40])))
@@ -162,7 +162,7 @@ async def test_who_stores_most_of_a_chain_comes_first(fresh: Opened) -> None:
     assert await fresh.directory.locate([]) == ()
 
 
-async def test_nothing_is_kept_of_a_node_that_is_not_listed(fresh: Opened) -> None:
+async def test_blocks_of_an_unlisted_node_are_not_kept(fresh: Opened) -> None:
     assert await fresh.directory.report(InventoryReport(A.address, tuple(CHAIN))) == InventoryDigest(0, 0)
     await fresh.directory.announce(A, 60)
     assert await fresh.directory.locate(CHAIN) == ()
@@ -185,7 +185,7 @@ steps = st.lists(st.builds(Step, st.integers(0, 2), some_keys, some_keys, st.boo
 
 @given(steps=steps)
 @settings(max_examples=20)
-def test_reports_in_any_order(kind: str, rigs: Callable[[str], Rig], steps: list[Step]) -> None:
+def test_reports_in_any_order_match_a_set_of_keys_per_node(kind: str, rigs: Callable[[str], Rig], steps: list[Step]) -> None:
     """As a set of keys a node would have it."""
     asyncio.run(_reports(kind, rigs, steps))
 

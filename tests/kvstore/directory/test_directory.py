@@ -100,7 +100,7 @@ async def test_junk_in_redis_is_left_out_and_logged_once(redis_server: RedisServ
     await directory.close()
 
 
-async def test_an_answer_that_comes_late_undoes_no_later_one(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_late_response_does_not_undo_a_later_one(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = RedisDirectory(redis_server.url)
     await until(lambda: is_up(directory))
     run = directory._link.run
@@ -135,7 +135,7 @@ async def test_an_answer_that_comes_late_undoes_no_later_one(redis_server: Redis
     await directory.close()
 
 
-async def test_redis_that_is_none_is_typed_and_hides_the_password(tmp_path: Path) -> None:
+async def test_invalid_or_unreachable_redis_is_a_typed_error_without_the_password(tmp_path: Path) -> None:
     for url in ("http://x", "redis+cluster://", "redis+sentinel://x:1", "redis+sentinel://x:1/name/base", "redis+more://x:1"):
         with pytest.raises(ConfigError, match="cannot be used"):
             RedisDirectory(url)
@@ -146,13 +146,13 @@ async def test_redis_that_is_none_is_typed_and_hides_the_password(tmp_path: Path
     await directory.close()
 
 
-def test_node_json_round_trip() -> None:
+def test_node_round_trips_through_json() -> None:
     for each in (node("a"), node("b", worker=None), node("c", worker=replace(WORKER, role=Role.DECODE))):
         assert node_from_json(node_to_json(each)) == each
         assert node_from_json(node_to_json(replace(each, draining=True))) == replace(each, draining=True)
 
 
-def test_a_node_of_a_later_release_is_seen_by_this_one() -> None:
+def test_node_of_a_later_release_is_listed() -> None:
     raw = json.loads(node_to_json(node("a")))
     worker = raw["worker"]
     worker["layout"] = json.dumps({**json.loads(worker["layout"]), "of a later release": 1})
@@ -164,7 +164,7 @@ SCALARS = st.none() | st.integers() | st.text(max_size=3)
 
 
 @given(SCALARS | st.lists(SCALARS, max_size=3) | st.dictionaries(st.text(max_size=9), SCALARS, max_size=3))
-def test_other_json_is_a_value_error(value: object) -> None:
+def test_json_that_is_not_a_node_is_a_value_error(value: object) -> None:
     with pytest.raises(ValueError, match="not an object"):
         node_from_json(json.dumps(value))
 

@@ -97,7 +97,7 @@ def test_placements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert placements.locate(KEYS) == (Replica(NODES[0], 3),)
 
 
-def test_a_full_directory_still_hears_what_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_directory_still_accepts_removals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placements_module, "_MAX_PLACEMENTS", 3)
     placements = Placements()
     placements.report(InventoryReport(NODES[0], tuple(KEYS[:3])))

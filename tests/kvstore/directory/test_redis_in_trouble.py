@@ -148,7 +148,9 @@ async def clusters(stack: ExitStack, tmp_path: Path) -> AsyncIterator[Callable[[
         yield make
 
 
-async def test_killed_flushed_and_stopped(clusters: Callable[[type[Rig]], Awaitable[Cluster]]) -> None:
+async def test_directory_recovers_after_redis_is_killed_flushed_or_stopped(
+    clusters: Callable[[type[Rig]], Awaitable[Cluster]],
+) -> None:
     cluster = await clusters(SingleRig)
     (server,) = cluster.rig.data
     server.kill()
@@ -167,7 +169,9 @@ async def test_killed_flushed_and_stopped(clusters: Callable[[type[Rig]], Awaita
     await until(cluster.knows)
 
 
-async def test_a_part_of_a_cluster_is_lost(clusters: Callable[[type[Rig]], Awaitable[Cluster]]) -> None:
+async def test_directory_recovers_after_cluster_nodes_lose_their_data(
+    clusters: Callable[[type[Rig]], Awaitable[Cluster]],
+) -> None:
     cluster = await clusters(ClusterRig)
     for server in cluster.rig.data:
         server.kill()
@@ -185,7 +189,7 @@ async def test_a_replica_takes_over(clusters: Callable[[type[Rig]], Awaitable[Cl
     await until(cluster.knows)
 
 
-async def test_a_silent_sentinel_is_passed_over(stack: ExitStack, tmp_path: Path) -> None:
+async def test_silent_sentinel_is_skipped(stack: ExitStack, tmp_path: Path) -> None:
     """The kernel accepts, and nobody answers."""
     rig = SentinelRig(tmp_path, stack, down_after_ms=60_000)
     silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -196,7 +200,7 @@ async def test_a_silent_sentinel_is_passed_over(stack: ExitStack, tmp_path: Path
         await directory.close()
 
 
-async def test_a_replica_of_a_silent_server_of_a_cluster_takes_over(stack: ExitStack, tmp_path: Path) -> None:
+async def test_replica_takes_over_from_a_silent_cluster_node(stack: ExitStack, tmp_path: Path) -> None:
     rig = ClusterRig(tmp_path, stack)
     directory = RedisDirectory(rig.url + "?socket_timeout=8")
     try:
@@ -223,7 +227,7 @@ async def answers(cluster: Cluster) -> bool:
     return True
 
 
-async def test_what_dead_nodes_had_is_forgotten_and_its_memory_given_back(
+async def test_blocks_of_dead_nodes_are_removed_and_their_memory_is_freed(
     clusters: Callable[[type[Rig]], Awaitable[Cluster]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_link, "_CALL_SECONDS", 30.0)
@@ -245,7 +249,7 @@ async def test_what_dead_nodes_had_is_forgotten_and_its_memory_given_back(
     assert await cluster.knows()
 
 
-async def test_full_memory_keeps_nodes_listed_and_lets_placements_go(stack: ExitStack, tmp_path: Path) -> None:
+async def test_full_redis_keeps_nodes_listed_and_drops_placements(stack: ExitStack, tmp_path: Path) -> None:
     rig = SingleRig(tmp_path, stack)
     (server,) = rig.data
     directory = RedisDirectory(f"{rig.url}?socket_timeout=30")

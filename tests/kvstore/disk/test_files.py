@@ -52,7 +52,7 @@ def stored(folder: Path, slots: Sequence[int], seed: int = 1) -> Bytes:
     return memory
 
 
-def test_no_later_write_can_find_the_disk_full(tmp_path: Path) -> None:
+def test_space_is_preallocated_so_that_later_writes_cannot_fail(tmp_path: Path) -> None:
     files = opened(tmp_path, slots=200)
     for name in ("blocks", "index"):
         found = (tmp_path / name).stat()
@@ -60,7 +60,7 @@ def test_no_later_write_can_find_the_disk_full(tmp_path: Path) -> None:
     files.close()
 
 
-def test_blocks_and_their_records_are_there_when_the_files_are_opened_again(tmp_path: Path) -> None:
+def test_blocks_and_records_survive_reopening_the_files(tmp_path: Path) -> None:
     slots = [4, 5, 0, 1, 3]
     written = stored(tmp_path, slots)
     files = opened(tmp_path)
@@ -77,7 +77,7 @@ def test_blocks_and_their_records_are_there_when_the_files_are_opened_again(tmp_
 
 
 @pytest.mark.parametrize("harm", ["a flipped bit", "a lost end", "other content"])
-def test_content_that_is_not_what_was_written_is_dropped(tmp_path: Path, harm: str) -> None:
+def test_corrupt_content_is_dropped(tmp_path: Path, harm: str) -> None:
     written = stored(tmp_path, range(SLOTS))
     path = tmp_path / "blocks"
     slot_bytes = len(written) // SLOTS
@@ -99,7 +99,7 @@ def test_content_that_is_not_what_was_written_is_dropped(tmp_path: Path, harm: s
     files.close()
 
 
-def test_a_bad_sector_costs_its_own_block_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bad_sector_loses_only_its_own_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written = stored(tmp_path, range(SLOTS))
     files = opened(tmp_path)
     preadv = os.preadv
@@ -184,7 +184,7 @@ def test_a_larger_pool_finds_the_same_blocks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"\0" * 5000, b"[1]" * 2000, b"{}".ljust(5000)])
-def test_files_that_are_no_index_are_replaced(tmp_path: Path, text: bytes) -> None:
+def test_files_with_an_invalid_index_are_replaced(tmp_path: Path, text: bytes) -> None:
     (tmp_path / "index").write_bytes(text)
     files = opened(tmp_path)
     assert not list(files.records())
@@ -212,7 +212,7 @@ def test_two_daemons_cannot_share_a_folder(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("order", [NHD, HND, FUSED, CROSS_LAYER, (Axis.LAYER, Axis.BLOCK, Axis.TENSOR, Axis.TOKEN, Axis.HEAD)])
 @pytest.mark.parametrize("head_dim", [8, 64])
-def test_a_buffer_has_blocks_one_after_the_other(order: tuple[Axis, ...], head_dim: int) -> None:
+def test_buffer_holds_its_blocks_contiguously(order: tuple[Axis, ...], head_dim: int) -> None:
     layout = replace(LAYOUT, order=order, head_dim=head_dim, windows=(0, 2, 0))
     slot_bytes = max(4096, layout.block_bytes)
     pool = np.random.default_rng(3).integers(0, 256, layout.pool_bytes, dtype=np.uint8)

@@ -43,7 +43,7 @@ def there(index: DiskIndex, *texts: str) -> set[str]:
     return {text for text in texts if key(text) in index}
 
 
-def test_the_block_that_was_not_used_for_longest_goes_but_never_before_what_continues_it() -> None:
+def test_least_recently_used_block_is_evicted_but_never_before_its_descendants() -> None:
     index = DiskIndex(4)
     assert place(index, "a", "ab", "x", "xy") == [0, 1, 2, 3]
     index.use(key("ab"))
@@ -56,7 +56,7 @@ def test_the_block_that_was_not_used_for_longest_goes_but_never_before_what_cont
     index.check_invariants()
 
 
-def test_a_block_that_is_used_alone_outlives_the_one_that_continued_it() -> None:
+def test_block_that_is_used_alone_outlives_its_child() -> None:
     index = DiskIndex(3)
     place(index, "a", "ab", "x")
     index.use(key("a"))
@@ -64,7 +64,7 @@ def test_a_block_that_is_used_alone_outlives_the_one_that_continued_it() -> None
     assert there(index, "a", "ab", "x", "y", "z") == {"a", "y", "z"}
 
 
-def test_who_floods_the_disk_does_so_in_its_own_place() -> None:
+def test_tenant_that_floods_the_disk_evicts_only_its_own_blocks() -> None:
     index = DiskIndex(6, quotas={A: 3})
     place(index, "x", "xy", "z")
     place(index, "a", "ab", "abc", "abcd", "abcde", tenant=A)
@@ -76,7 +76,7 @@ def test_who_floods_the_disk_does_so_in_its_own_place() -> None:
     index.check_invariants()
 
 
-def test_what_continues_a_tenant_s_blocks_is_its_own_even_if_nobody_has_asked_for_it() -> None:
+def test_unclaimed_descendants_count_toward_the_quota_of_their_tenant() -> None:
     index = DiskIndex(6, quotas={A: 2})
     place(index, "a", tenant=A)
     place(index, "ab", "abc")
@@ -90,7 +90,7 @@ def test_blocks_without_a_namespace_may_have_a_quota_too() -> None:
     assert there(index, "a", "p", "x", "y") == {"a", "p", "y"}
 
 
-def test_what_is_found_beyond_a_quota_is_given_up_the_oldest_first() -> None:
+def test_restored_blocks_beyond_a_quota_are_evicted_oldest_first() -> None:
     before = DiskIndex(6)
     place(before, "a", "ab", "p", tenant=A)
     place(before, "x", "y")
@@ -191,7 +191,7 @@ records = st.lists(
 
 
 @given(records, st.integers(0, 8))
-def test_an_index_is_made_of_whatever_records_are_found(found: list[Record], slots: int) -> None:
+def test_index_is_built_from_any_set_of_records(found: list[Record], slots: int) -> None:
     index = DiskIndex(slots, found)
     index.check_invariants()
     fitting = [record for record in found if record.slot < slots]
@@ -246,7 +246,7 @@ def test_an_index_loaded_in_chunks_behaves_like_a_dict(seed: int, monkeypatch: p
 
 
 @given(records, st.data())
-def test_records_are_read_as_they_were_written_and_damaged_ones_are_none(written: list[Record], data: st.DataObject) -> None:
+def test_records_round_trip_and_damaged_ones_are_skipped(written: list[Record], data: st.DataObject) -> None:
     packed = bytearray(8 * RECORD_BYTES)
     for record in written:
         packed[record.slot * RECORD_BYTES : (record.slot + 1) * RECORD_BYTES] = record.packed()
@@ -259,13 +259,13 @@ def test_records_are_read_as_they_were_written_and_damaged_ones_are_none(written
     assert {record.slot for record in read_records(bytes(packed))} == {record.slot for record in written} - {hit}
 
 
-def test_records_of_before_they_said_whose_they_are_are_read_as_nobody_s() -> None:
+def test_released_records_without_a_tenant_are_read_as_unowned() -> None:
     content = struct.pack("<16s16sQQ8x", key("ab"), key("a"), 7, 3)
     packed = content + struct.pack("<Q", xxhash.xxh3_64_intdigest(content))
     assert list(read_records(packed)) == [Record(0, key("ab"), key("a"), 7, 3, NO_TENANT)]
 
 
-def test_the_last_blocks_wait_until_others_come() -> None:
+def test_newest_blocks_are_held_back_until_more_arrive() -> None:
     backlog = Backlog(spared=2)
     backlog.follow(Changes(1, (block("a"),)), lambda _: False)
     assert backlog.next(5) == ()
@@ -274,7 +274,7 @@ def test_the_last_blocks_wait_until_others_come() -> None:
     assert [each.key for each in backlog.next(1)] == [key("a")]
 
 
-def test_what_leaves_the_pool_while_it_is_read_is_not_taken_for_whole() -> None:
+def test_block_that_is_evicted_while_it_is_read_counts_as_changed() -> None:
     backlog = Backlog()
     backlog.follow(Changes(3, (block("a"), block("ab"), block("x"))), key("x").__eq__)
     first, second = backlog.next(5)

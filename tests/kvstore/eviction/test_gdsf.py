@@ -52,7 +52,7 @@ class Reference:
 
 
 @given(st.lists(st.text("xyz", min_size=1, max_size=5), max_size=60))
-def test_the_least_worth_goes_first(prompts: list[str]) -> None:
+def test_least_valuable_block_is_evicted_first(prompts: list[str]) -> None:
     pool = BlockPool(SIZE, Gdsf(30_000))
     reference = Reference()
     for now, prompt in enumerate(prompts):
@@ -64,7 +64,7 @@ def test_the_least_worth_goes_first(prompts: list[str]) -> None:
         assert {key.decode() for key in pool.stored()} == reference.stored.keys()
 
 
-def test_prompts_that_never_come_again_leave_nothing_behind() -> None:
+def test_prompts_that_never_return_leave_no_state_behind() -> None:
     policy = Gdsf(30_000)
     pool = BlockPool(SIZE, policy)
     for turn in range(1000):

@@ -97,7 +97,7 @@ def a_run() -> tuple[bytes, list[BlockKey]]:
 
 
 @given(data=st.data())
-def test_only_what_was_written_is_sound(data: st.DataObject) -> None:
+def test_only_an_unchanged_run_is_intact(data: st.DataObject) -> None:
     written, keys = a_run()
     assert is_intact(np.frombuffer(written, np.uint8), keys, LAYOUT.block_bytes)
     changed = bytearray(written)
@@ -108,7 +108,7 @@ def test_only_what_was_written_is_sound(data: st.DataObject) -> None:
     assert not is_intact(np.frombuffer(written, np.uint8), CHAINS[1][:RUN_BLOCKS], LAYOUT.block_bytes)
 
 
-def test_blocks_of_another_model_or_form_lie_elsewhere() -> None:
+def test_other_models_and_formats_use_other_object_names() -> None:
     folder = folder_of(LAYOUT, MODEL)
     assert folder_of(replace(LAYOUT, blocks=7), MODEL) == folder
     others = [replace(LAYOUT, tp_size=2), replace(LAYOUT, dtype=DType.FLOAT16), replace(LAYOUT, first_layer=1)]

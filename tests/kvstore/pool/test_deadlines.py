@@ -19,7 +19,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_whoever_is_due_comes_up_however_often_others_are_renewed(steps: list[tuple[str, str, int]]) -> None:
+def test_due_keys_are_returned_in_order_however_often_others_are_renewed(steps: list[tuple[str, str, int]]) -> None:
     deadlines: Deadlines[str] = Deadlines()
     model: dict[str, int] = {}
     now = 0

@@ -31,7 +31,7 @@ def stored(pool: BlockPool) -> set[str]:
     return {key.decode() for key in pool.stored()}
 
 
-def test_what_was_never_used_again_gives_way_the_first_stored_first_and_from_its_end() -> None:
+def test_idle_blocks_are_evicted_oldest_prompt_first_and_from_its_end() -> None:
     pool = BlockPool(12)
     store(pool, "abcd")
     store(pool, "pqrstuvw")
@@ -46,7 +46,7 @@ def test_what_was_never_used_again_gives_way_the_first_stored_first_and_from_its
 
 
 @pytest.mark.parametrize("kind", ["used again", "pinned", "held", "of a tenant with a quota"])
-def test_what_is_worth_more_stays(kind: str) -> None:
+def test_more_valuable_blocks_are_kept(kind: str) -> None:
     pool = BlockPool(12, quotas={TENANT: 9})
     store(pool, "abcd", namespace=TENANT if "quota" in kind else NO_NAMESPACE, owner=OwnerId("h") if kind == "held" else OWNER)
     if kind == "used again":
@@ -60,7 +60,7 @@ def test_what_is_worth_more_stays(kind: str) -> None:
     assert {"a", "ab", "abc", "abcd", "pqr"} <= stored(pool)
 
 
-def test_what_was_stored_while_a_prefix_got_hot_stays() -> None:
+def test_recently_stored_blocks_are_not_idle() -> None:
     pool = BlockPool(12)
     store(pool, "abcdefgh", now=1.0)
     assert (idle.estimate_idle(pool, LATER), idle.estimate_idle(pool, LATER + 1.0)) == (0, 8)
@@ -68,7 +68,7 @@ def test_what_was_stored_while_a_prefix_got_hot_stays() -> None:
     assert idle.evict_idle(pool, 1, (), LATER + 1.0)
 
 
-def test_what_a_block_that_stays_continues_stays_too() -> None:
+def test_ancestors_of_a_kept_block_are_kept() -> None:
     pool = BlockPool(12)
     store(pool, "abcd")
     store(pool, "abq")
@@ -78,7 +78,7 @@ def test_what_a_block_that_stays_continues_stays_too() -> None:
     assert stored(pool) == {"a", "ab", "abq"}
 
 
-def test_a_copy_takes_a_fourth_of_what_is_idle_at_most() -> None:
+def test_a_replica_takes_at_most_a_quarter_of_the_idle_blocks() -> None:
     pool = BlockPool(12)
     store(pool, "abcdefghijk")
     assert not idle.evict_idle(pool, 3, (), LATER)
@@ -91,9 +91,7 @@ KINDS = st.sampled_from(["", "t", "held", "pin"])
 
 
 @given(st.lists(st.tuples(st.text("xy", min_size=1, max_size=5), st.floats(0, 40), KINDS), max_size=12), st.integers(1, 4))
-def test_whatever_gives_way_only_idle_blocks_go_and_none_before_what_continues_it(
-    stores: list[tuple[str, float, str]], blocks: int
-) -> None:
+def test_only_idle_blocks_are_evicted_and_none_before_its_descendants(stores: list[tuple[str, float, str]], blocks: int) -> None:
     pool = BlockPool(80, quotas={TENANT: 80})
     now = 0.0
     for number, (text, pause, kind) in enumerate(stores):

@@ -13,7 +13,7 @@ from kvferry.stored import LookupPart, MissReason
 KEYS = tuple(BlockKey(bytes([number])) for number in range(8))
 
 
-def test_parts_name_the_last_that_is_known_of_each_block() -> None:
+def test_missed_ranges_carry_the_last_known_reason_of_each_block() -> None:
     misses = Misses()
     misses.follow(Changes(3, (Stored(KEYS[2], None), Removed(KEYS[1]), Removed(KEYS[2]))), now=10.0)
     misses.note(KEYS[3:5], MissReason.PEER_UNREACHABLE, 12.0, "n7: it does not answer")
@@ -27,7 +27,7 @@ def test_parts_name_the_last_that_is_known_of_each_block() -> None:
     )
 
 
-def test_what_is_stored_behind_a_gap_is_missed_for_the_reason_of_the_gap() -> None:
+def test_blocks_after_a_gap_are_missed_for_the_reason_of_the_gap() -> None:
     misses = Misses()
     misses.follow(Changes(1, (Removed(KEYS[1]),)), now=0.0)
     parts = misses.explain(KEYS[:4], (True, False, True, False), now=1.0)
@@ -38,7 +38,7 @@ def test_what_is_stored_behind_a_gap_is_missed_for_the_reason_of_the_gap() -> No
     ]
 
 
-def test_the_oldest_are_forgotten_first() -> None:
+def test_oldest_miss_reasons_are_forgotten_first() -> None:
     misses = Misses(most=2)
     misses.note(KEYS[:2], MissReason.EXPIRED, 0.0)
     misses.note(KEYS[:1], MissReason.EVICTED, 1.0)
@@ -51,7 +51,7 @@ def test_the_oldest_are_forgotten_first() -> None:
     st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from([None, *MissReason]))),
     st.lists(st.booleans(), min_size=len(KEYS), max_size=len(KEYS)),
 )
-def test_parts_cover_the_prompt_once_and_agree_with_what_was_said_last(
+def test_missed_ranges_cover_the_prompt_once_and_match_the_latest_reasons(
     said: list[tuple[BlockKey, MissReason | None]], stored: list[bool]
 ) -> None:
     misses = Misses()

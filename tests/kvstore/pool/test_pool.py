@@ -78,7 +78,7 @@ def test_acquiring_its_own_cached_prefix_does_not_evict_it() -> None:
     assert (got.cached_blocks, len(set(got.blocks))) == (2, 3)
 
 
-def test_cached_blocks_that_are_shared_are_not_free_for_the_rest_as_well() -> None:
+def test_shared_cached_blocks_do_not_also_count_as_free() -> None:
     pool = BlockPool(3)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks, chain("pq", 2))
     pool.release(A)
@@ -100,7 +100,7 @@ def test_a_duplicate_key_stays_with_the_first_block() -> None:
     assert pool.counts().cached == 0, "the second block has no key to be kept under"
 
 
-def test_a_parent_outlives_its_child_even_where_the_child_was_computed_beside_a_copy_of_it() -> None:
+def test_parent_outlives_a_child_that_was_computed_after_a_duplicate_of_it() -> None:
     pool = BlockPool(4)
     a = pool.acquire(A, [], 1, None, 0).blocks
     b = pool.acquire(B, [], 2, None, 0).blocks
@@ -112,7 +112,7 @@ def test_a_parent_outlives_its_child_even_where_the_child_was_computed_beside_a_
     assert pool.acquire(A, chain("pq", 2), 1, None, 0).cached_blocks == 1
 
 
-def test_copies_that_take_the_place_of_evicted_blocks_are_told_of_from_the_beginning_on() -> None:
+def test_duplicates_that_replace_evicted_blocks_are_reported_parents_first() -> None:
     """Whoever follows the pool knows nothing of a block whose parent it has not heard of."""
     pool = BlockPool(6)
     keys = chain("pqr", 3)
@@ -147,7 +147,7 @@ def test_a_parent_that_is_stored_anew_outlives_a_child_that_was_used_more_often(
     assert stored(pool) == {"p"}
 
 
-def test_what_is_kept_no_longer_is_not_found_whoever_looks_first() -> None:
+def test_expired_blocks_are_never_found() -> None:
     pool = BlockPool(4, policy_of(Eviction.TTL, 4, ttl=10.0))
     for now, found in ((0.0, 0), (9.0, 2), (19.5, 0)):
         held = pool.acquire(A, chain("ab", 2), 2, None, now)
@@ -157,7 +157,7 @@ def test_what_is_kept_no_longer_is_not_found_whoever_looks_first() -> None:
     assert pool.lease(B, chain("ab", 2), 99.0, 30.0) == ()
 
 
-def test_out_of_blocks_names_what_is_free_and_needed_and_changes_nothing() -> None:
+def test_out_of_blocks_names_the_free_and_needed_counts_and_changes_nothing() -> None:
     pool = BlockPool(4)
     pool.acquire(A, [], 3, None, 0)
     before = pool.counts()
@@ -192,7 +192,7 @@ def test_out_of_blocks_names_what_is_free_and_needed_and_changes_nothing() -> No
         (lambda pool: pool.quarantine(B), "holds no blocks"),
     ],
 )
-def test_what_no_correct_owner_does_is_refused(what, message: str) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_calls_are_refused(what, message: str) -> None:  # type: ignore[no-untyped-def]
     pool = BlockPool(8)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks[:1], chain("p", 1))
     pool.acquire(C, chain("p", 1), 1, None, 0)
@@ -203,7 +203,7 @@ def test_what_no_correct_owner_does_is_refused(what, message: str) -> None:  # t
     pool.check_invariants()
 
 
-def test_freed_neighbours_are_one_run_again_and_an_owner_goes_on_where_it_ends() -> None:
+def test_freed_adjacent_blocks_merge_and_an_extension_continues_its_run() -> None:
     pool = BlockPool(100)
     owners = [OwnerId(str(number)) for number in range(10)]
     for owner in owners:
@@ -216,7 +216,7 @@ def test_freed_neighbours_are_one_run_again_and_an_owner_goes_on_where_it_ends()
     assert pool.extend(A, 4) == (78, 79, 48, 49)
 
 
-def test_prompts_lie_in_few_runs_however_often_a_pool_of_cached_blocks_was_filled() -> None:
+def test_prompts_stay_in_few_runs_however_often_the_pool_turns_over() -> None:
     pool = BlockPool(1024)
     random = Random(1)
     live = list[OwnerId]()
@@ -233,7 +233,7 @@ def test_prompts_lie_in_few_runs_however_often_a_pool_of_cached_blocks_was_fille
     assert mean(found[-1000:]) < 12, "16 where just as many blocks are given up as are needed"
 
 
-def test_what_is_pinned_is_not_given_up_before_it_is_needed() -> None:
+def test_pinned_blocks_are_not_evicted_before_it_is_necessary() -> None:
     pool = BlockPool(1024)
     for name, length in (("p", 1000), ("q", 24)):
         pool.seal(A, pool.acquire(A, [], length, None, 0).blocks, chain(name * length, length))
@@ -243,7 +243,7 @@ def test_what_is_pinned_is_not_given_up_before_it_is_needed() -> None:
     assert pool.counts().cached == 1000, "the one block beside them was given up too"
 
 
-def test_quarantine_keeps_blocks_without_deadline_until_it_is_lifted() -> None:
+def test_quarantine_holds_blocks_until_it_is_lifted() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 2, 5.0, 0)
     pool.quarantine(A)
@@ -259,7 +259,7 @@ def test_quarantine_keeps_blocks_without_deadline_until_it_is_lifted() -> None:
         pool.release_quarantine(A)
 
 
-def test_deadlines_end_owners_in_order_and_binding_lifts_them() -> None:
+def test_owners_expire_in_deadline_order_unless_they_are_bound() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 1, 2.0, 0)
     pool.acquire(B, [], 1, 1.0, 0)
@@ -271,7 +271,7 @@ def test_deadlines_end_owners_in_order_and_binding_lifts_them() -> None:
     assert [(h.owner, h.remaining_seconds) for h in pool.holdings(3.0)] == [(C, None)]
 
 
-def test_a_lease_holds_what_is_stored_until_it_is_not_renewed_any_more() -> None:
+def test_lease_holds_stored_blocks_until_it_expires() -> None:
     pool = BlockPool(4)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks, chain("pq", 2))
     pool.release(A)
@@ -291,7 +291,7 @@ def test_a_lease_holds_what_is_stored_until_it_is_not_renewed_any_more() -> None
     assert pool.counts() == PoolCounts(free=4, owned=0, leased=0, quarantined=0, cached=2)
 
 
-def test_stored_prompts_are_told_a_part_at_a_time_and_all_in_the_end() -> None:
+def test_snapshot_of_stored_prompts_is_delivered_in_complete_batches() -> None:
     """Each has all of its keys, so that the long beginning of many chats would be told as often as there are chats."""
     pool = BlockPool(402)
     beginning = chain("ab", 2)
@@ -332,7 +332,7 @@ def stored(pool: BlockPool) -> set[str]:
     return {event.key.decode() for event in pool.changes(-1).events if not isinstance(event, Removed)}
 
 
-def test_a_soft_pin_keeps_a_prompt_for_as_long_as_there_is_anything_else() -> None:
+def test_soft_pinned_prompt_is_evicted_last() -> None:
     pool = BlockPool(6)
     store(pool, "abc", "xyz")
     assert pool.pin(chain("abc", 2)[1:], Pin.SOFT) == 2, "what comes before it is pinned too"
@@ -345,7 +345,7 @@ def test_a_soft_pin_keeps_a_prompt_for_as_long_as_there_is_anything_else() -> No
     assert stored(pool) == set()
 
 
-def test_hard_pins_keep_blocks_until_they_are_taken_away_and_leave_half_of_the_pool() -> None:
+def test_hard_pins_hold_until_removed_and_may_take_at_most_half_of_the_pool() -> None:
     pool = BlockPool(6)
     store(pool, "abc", "xyz")
     assert pool.pin(chain("abc", 3), Pin.HARD) == 3
@@ -366,7 +366,7 @@ def test_hard_pins_keep_blocks_until_they_are_taken_away_and_leave_half_of_the_p
     pool.check_invariants()
 
 
-def test_what_a_hard_pin_keeps_is_free_and_not_available() -> None:
+def test_hard_pinned_blocks_count_as_free_but_not_as_available() -> None:
     pool = BlockPool(6)
     pool.seal(A, pool.acquire(A, [], 3, None, 0).blocks, chain("abc", 3))
     pool.release(A)
@@ -375,7 +375,7 @@ def test_what_a_hard_pin_keeps_is_free_and_not_available() -> None:
     pool.acquire(A, [], pool.available, None, 0)
 
 
-def test_what_nobody_has_used_for_its_time_to_live_is_forgotten_but_for_what_is_pinned() -> None:
+def test_unused_blocks_expire_after_the_ttl_unless_they_are_pinned() -> None:
     pool = BlockPool(8, policy_of(Eviction.TTL, 8, ttl=10.0))
     store(pool, "ab", "xy", "pq")
     pool.pin(chain("pq", 2), Pin.SOFT)
@@ -393,7 +393,7 @@ def test_what_nobody_has_used_for_its_time_to_live_is_forgotten_but_for_what_is_
     pool.check_invariants()
 
 
-def test_evicting_a_key_forgets_what_continues_it_but_for_what_is_held() -> None:
+def test_evicting_a_key_evicts_its_descendants_except_held_ones() -> None:
     pool = BlockPool(8)
     store(pool, "abcd", "abxy")
     pool.lease(C, chain("abx", 3), 1.0, 0)
@@ -404,7 +404,7 @@ def test_evicting_a_key_forgets_what_continues_it_but_for_what_is_held() -> None
     pool.check_invariants()
 
 
-def test_who_follows_too_slowly_reads_the_whole_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_journal_reader_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 64)
     pool = BlockPool(1)
     position = pool.changes(-1).position
@@ -746,7 +746,7 @@ PoolMachine.TestCase.settings = settings(max_examples=150, stateful_step_count=4
 TestPool = PoolMachine.TestCase
 
 
-def test_keys_that_come_before_each_other_hang_nothing() -> None:
+def test_cyclic_keys_cause_no_hang() -> None:
     """No chain of hashes has such, but an engine may say anything."""
     pool = BlockPool(4)
     one = OwnerId("one")

@@ -41,7 +41,7 @@ def test_prompts_are_listed_by_their_last_use_and_found_by_any_of_their_keys() -
     assert [prompt.key for prompt in list_prompts(blocks, b"abc".hex(), 9, 10.0).prompts] == [b"abcd"]
 
 
-def test_what_lost_its_beginning_is_left_out_and_each_of_its_blocks_looked_up_but_once_or_twice() -> None:
+def test_prompts_without_their_start_are_omitted_in_linear_time() -> None:
     class Counting(dict[BlockKey, Block]):
         lookups = 0
 
@@ -55,7 +55,7 @@ def test_what_lost_its_beginning_is_left_out_and_each_of_its_blocks_looked_up_bu
     assert blocks.lookups <= 2 * len(blocks)
 
 
-def test_a_key_is_named_by_enough_digits() -> None:
+def test_a_key_can_be_given_by_a_unique_prefix_of_its_digits() -> None:
     blocks = stored("ab", "cd")
     assert named(blocks, b"ab".hex()) == b"ab"
     assert named(blocks, "ff") is None
@@ -84,7 +84,7 @@ def pool_with(*parents: tuple[str, str | None]) -> BlockPool:
 
 
 @pytest.mark.parametrize("pin", Pin)
-def test_a_prompt_that_continues_another_pinned_one_loses_its_own_pins_alone(pin: Pin) -> None:
+def test_unpinning_a_prompt_keeps_the_pins_of_a_shorter_pinned_one(pin: Pin) -> None:
     pool = pool_with(("a", None), ("b", "a"), ("c", "b"), ("d", "c"))
     for end in (b"b", b"d"):
         pin_prompt(pool, end.hex(), pin)
@@ -94,7 +94,7 @@ def test_a_prompt_that_continues_another_pinned_one_loses_its_own_pins_alone(pin
     pool.check_invariants()
 
 
-def test_a_prompt_that_a_longer_pinned_one_continues_leaves_that_its_pins() -> None:
+def test_unpinning_a_prompt_keeps_the_pins_that_a_longer_one_needs() -> None:
     pool = pool_with(("a", None), ("b", "a"), ("c", "b"))
     for end in (b"b", b"c"):
         pin_prompt(pool, end.hex(), Pin.HARD)
@@ -104,7 +104,7 @@ def test_a_prompt_that_a_longer_pinned_one_continues_leaves_that_its_pins() -> N
     pool.check_invariants()
 
 
-def test_blocks_that_come_before_each_other_hang_no_eviction() -> None:
+def test_cyclic_keys_do_not_hang_an_eviction() -> None:
     """An engine may say so of its keys."""
     pool = pool_with(("a", "b"), ("b", "a"))
     assert evict_prompt(pool, b"a".hex())

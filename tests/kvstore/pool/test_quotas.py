@@ -45,7 +45,7 @@ def stored(pool: BlockPool, namespace: Namespace) -> set[str]:
     return {key.decode().partition(":")[2] for key in pool.stored() if key.startswith(f"{namespace}:".encode())}
 
 
-def test_at_its_quota_a_namespace_evicts_its_own_latest_used_last() -> None:
+def test_namespace_at_its_quota_evicts_its_own_least_recently_used_blocks() -> None:
     pool = BlockPool(8, quotas={A: 3})
     prefill(pool, B, "vwxyz")
     prefill(pool, A, "pq")
@@ -60,7 +60,7 @@ def test_at_its_quota_a_namespace_evicts_its_own_latest_used_last() -> None:
     assert len(stored(pool, B)) == 5
 
 
-def test_running_requests_may_have_more_until_they_end() -> None:
+def test_running_requests_may_exceed_the_quota_until_they_end() -> None:
     pool = BlockPool(8, quotas={A: 2})
     prefill(pool, A, "pqrs", releases=False)
     assert pool.quotas.blocks(A) == 4
@@ -69,7 +69,7 @@ def test_running_requests_may_have_more_until_they_end() -> None:
     assert stored(pool, A) == {"p", "pq"}, "what continues a block goes before it"
 
 
-def test_what_was_nobody_s_is_kept_to_the_quota_of_who_reads_it() -> None:
+def test_unowned_blocks_count_toward_the_quota_of_their_reader() -> None:
     """Handed over by another node, and read for its tenant."""
     pool = BlockPool(8, quotas={A: 2})
     prefill(pool, A, "pqrs", asks=NO_NAMESPACE)
@@ -81,7 +81,7 @@ def test_what_was_nobody_s_is_kept_to_the_quota_of_who_reads_it() -> None:
     assert stored(pool, A) == {"p", "pq"}
 
 
-def test_what_was_pinned_at_the_quota_is_given_up_once_it_is_not() -> None:
+def test_pinned_blocks_are_evicted_for_the_quota_only_once_unpinned() -> None:
     pool = BlockPool(12, quotas={A: 4})
     prefill(pool, A, "pqr")
     pool.pin(chain(A, "pqr"), Pin.SOFT)
@@ -93,7 +93,7 @@ def test_what_was_pinned_at_the_quota_is_given_up_once_it_is_not() -> None:
     assert stored(pool, A) == {"p", "v", "vw", "vwx"}
 
 
-def test_what_a_tier_brought_belongs_to_who_asks_for_it() -> None:
+def test_restored_blocks_belong_to_the_namespace_that_requests_them() -> None:
     pool = BlockPool(8, quotas={A: 2})
     keys = chain(A, "pqr")
     pool.seal(OWNER, pool.acquire(OWNER, keys, 3, None, 0.0).blocks, keys)
@@ -103,7 +103,7 @@ def test_what_a_tier_brought_belongs_to_who_asks_for_it() -> None:
     assert (pool.quotas.blocks(A), pool.quotas.blocks(Namespace(""))) == (2, 0)
 
 
-def test_a_beginning_given_up_for_the_quota_takes_along_what_continues_it_and_is_nobody_s_yet() -> None:
+def test_eviction_for_a_quota_also_removes_unowned_descendants() -> None:
     pool = BlockPool(12, quotas={A: 2})
     prefill(pool, A, "pqrstu", asks=NO_NAMESPACE)  # as handed over by another node
     prefill(pool, A, "pq")
@@ -118,7 +118,7 @@ def test_a_beginning_given_up_for_the_quota_takes_along_what_continues_it_and_is
         st.tuples(st.sampled_from([A, B]), st.text("xy", min_size=1, max_size=4), st.booleans(), st.booleans()), max_size=20
     ),
 )
-def test_whatever_is_asked_one_keeps_to_its_quota_and_to_its_own_blocks(
+def test_any_sequence_of_calls_keeps_a_tenant_within_its_quota_and_its_own_blocks(
     most: int, asked: list[tuple[Namespace, str, bool, bool]]
 ) -> None:
     """The pool has room for the quota, all of B's prompts, and what one request of A may have beyond its quota."""
@@ -142,7 +142,7 @@ def test_whatever_is_asked_one_keeps_to_its_quota_and_to_its_own_blocks(
     st.integers(1, 4),
     st.lists(st.tuples(st.booleans(), st.text("xy", min_size=1, max_size=5), st.booleans()), min_size=8, max_size=12),
 )
-def test_whoever_brought_them_blocks_never_go_before_those_that_continue_them(
+def test_blocks_are_never_evicted_before_their_descendants_whoever_stored_them(
     most: int, asked: list[tuple[bool, str, bool]]
 ) -> None:
     """What another node hands over does not say whose it is; the pool has room for all."""
@@ -155,7 +155,7 @@ def test_whoever_brought_them_blocks_never_go_before_those_that_continue_them(
         assert all(text[:end] in there for text in there for end in range(1, len(text)))
 
 
-def test_a_quota_is_a_size_or_a_part_of_the_pool() -> None:
+def test_a_quota_is_a_size_or_a_fraction_of_the_pool() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=8, dtype=DType.FLOAT32, block_tokens=16, blocks=200)
     for text, blocks in (
         ("acme=4KiB", 4096 // layout.block_bytes),

@@ -141,7 +141,7 @@ async def test_one_key_addresses_all_ranks(tmp_path, caplog):
         assert await admin.count_cached() == [3, 3, 0, 0]
 
 
-async def test_listings_and_their_clients(tmp_path, capsys, monkeypatch):
+async def test_prefix_listings_are_paged_sorted_and_reach_their_clients(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", disk_dir=tmp_path / "disk", disk_bytes=1 << 20)

@@ -125,7 +125,7 @@ async def run_router(log, *flags):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", [pytest.param("http", marks=pytest.mark.extended), "https"])
-async def test_the_router_outlives_clients_that_leave(scheme, run_seed, tmp_path, monkeypatch):
+async def test_router_survives_clients_that_disconnect(scheme, run_seed, tmp_path, monkeypatch):
     monkeypatch.setattr(https, "IS_ON", False)  # TLS ends at the router, as in the chart.
     async with listening(Engine({})) as prefill, listening(engine := Engine({})) as decode:
         monkeypatch.setattr(https, "IS_ON", scheme == "https")

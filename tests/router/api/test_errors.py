@@ -21,14 +21,14 @@ EXPECTED = {
 }
 
 
-def test_every_reason_has_a_shape() -> None:
+def test_every_reason_has_an_http_error_format() -> None:
     assert set(HTTP) == set(Reason)
     assert {reason: HTTP[reason].status for reason in EXPECTED} == EXPECTED
     assert all(400 <= shape.status < 600 for shape in HTTP.values())
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_an_error_tells_what_where_why_and_the_field(reason: Reason) -> None:
+def test_error_has_its_cause_location_and_field(reason: Reason) -> None:
     error = error_class(reason)("it broke", where=Where(Stage.HANDOFF, "d@1"), why="no reason", hint="Mend it.", field="prompt")
     response = error_response(error)
     body = json.loads(bytes(response.body))
@@ -39,7 +39,7 @@ def test_an_error_tells_what_where_why_and_the_field(reason: Reason) -> None:
     assert ("retry-after" in response.headers) == (response.status in (429, 503) and reason is not Reason.MEMORY_UNAVAILABLE)
 
 
-def test_an_error_in_a_stream_says_what_to_do_as_the_headers_of_others_do() -> None:
+def test_error_event_in_a_stream_carries_the_retry_advice() -> None:
     for reason in Reason:
         message = error_event(error_class(reason)("it broke"))["error"]["message"]
         assert message == ("it broke. Retry the request." if HTTP[reason].again else "it broke")

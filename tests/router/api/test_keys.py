@@ -66,7 +66,7 @@ async def test_only_probes_and_static_files_are_public(router):
     assert not router.decode[0].asked
 
 
-async def test_roles(router, caplog):
+async def test_each_role_may_call_only_its_routes(router, caplog):
     caplog.set_level(logging.DEBUG, "kvferry")
     for name, expected in {"acme": (200, 403), "viewer": (403, 200), "ops": (200, 200), "wrong": (401, 401)}.items():
         responses = await complete(router, bearer(name)), await router.http.get("/admin/state.json", headers=bearer(name))
@@ -128,7 +128,7 @@ async def test_a_tenant_cannot_choose_unsalted_cache_ids(router):
 
 
 @pytest.mark.parametrize(("has_keys", "has_engine_key"), [(True, True), (True, False), (False, True)])
-async def test_engine_key(keys_file, tmp_path, has_keys, has_engine_key):
+async def test_engine_key_is_added_only_for_authenticated_clients(keys_file, tmp_path, has_keys, has_engine_key):
     (tmp_path / "engine").write_text("secret-engine\r\n")
     options = {"api_keys_file": keys_file} if has_keys else {}
     options |= {"engine_api_key_file": tmp_path / "engine"} if has_engine_key else {}
@@ -162,7 +162,7 @@ async def test_keys_reload_and_survive_a_broken_file(router, keys_file):
         ("[[keys]]\nname = 'a'\nkey = 'hunter2'\n" * 2, "entry 2: an earlier entry"),
     ],
 )
-def test_invalid_key_files(keys_file, text, message):
+def test_invalid_key_files_are_refused(keys_file, text, message):
     keys_file.write_text(text)
     with pytest.raises(ConfigError, match=message) as caught:
         Authenticator(RouterConfig(api_keys_file=keys_file), Metrics())

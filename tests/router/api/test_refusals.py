@@ -162,7 +162,7 @@ async def test_a_bad_field_is_named(cluster: FakeCluster, endpoint: str, change:
 
 
 @pytest.mark.parametrize(("endpoint", "change", "field"), TOO_LONG, ids=lambda value: str(value)[:60])
-async def test_too_many_tokens_are_told_as_clients_know_it(
+async def test_oversized_prompt_gets_the_error_that_openai_clients_recognize(
     cluster: FakeCluster, endpoint: str, change: dict[str, Any], field: str
 ) -> None:
     """By OpenAI's code, or by its words."""
@@ -175,7 +175,7 @@ async def test_too_many_tokens_are_told_as_clients_know_it(
     assert answer.headers["x-request-id"]
 
 
-async def test_what_clients_leave_to_us_may_be_null(cluster: FakeCluster) -> None:
+async def test_optional_fields_may_be_null(cluster: FakeCluster) -> None:
     left = dict.fromkeys(
         ("stream", "stream_options", "n", "max_tokens", "temperature", "top_p", "seed", "stop", "logprobs", "user", "echo")
     )
@@ -200,7 +200,7 @@ async def test_developer_messages_are_system_messages(cluster: FakeCluster) -> N
     assert developer == system != user
 
 
-async def test_the_limits_of_the_context_are_told(cluster: FakeCluster) -> None:
+async def test_context_length_errors_state_the_limits(cluster: FakeCluster) -> None:
     message = check(await cluster.complete(max_tokens=127), 400, "max_tokens", "context_length_exceeded")
     assert "127" in message
     assert "128" in message
@@ -231,26 +231,26 @@ async def test_the_limits_of_the_context_are_told(cluster: FakeCluster) -> None:
     ],
     ids=range(13),
 )
-async def test_a_body_that_is_not_a_request(cluster: FakeCluster, raw: bytes) -> None:
+async def test_body_that_is_not_a_request_gets_400(cluster: FakeCluster, raw: bytes) -> None:
     for endpoint in ("completions", "chat/completions"):
         response = await cluster.http.post(f"/v1/{endpoint}", content=raw)
         assert response.status_code == 400, response.text
         assert response.json()["error"]["type"] == "invalid_request_error"
 
 
-async def test_an_unknown_model(cluster: FakeCluster) -> None:
+async def test_unknown_model_gets_404(cluster: FakeCluster) -> None:
     message = check(await cluster.complete(model="gpt-9"), 404, "model", "model_not_found")
     assert "gpt-9" in message
     assert "tiny" in message
 
 
-async def test_one_model_is_asked_for(cluster: FakeCluster) -> None:
+async def test_single_model_can_be_retrieved_by_name(cluster: FakeCluster) -> None:
     listed = (await cluster.http.get("/v1/models")).json()["data"]
     assert (await cluster.http.get("/v1/models/tiny")).json() == listed[0]
     check(await cluster.http.get("/v1/models/of/nobody"), 404, "model", "model_not_found")
 
 
-async def test_namespaces_that_contradict_each_other(cluster: FakeCluster) -> None:
+async def test_conflicting_or_invalid_namespaces_get_400(cluster: FakeCluster) -> None:
     headers = {"x-kvferry-namespace": "a"}
     response = await cluster.http.post("/v1/completions", json={**COMPLETION, "kv_namespace": "b"}, headers=headers)
     check(response, 400, "kv_namespace", "invalid_request")
@@ -258,7 +258,7 @@ async def test_namespaces_that_contradict_each_other(cluster: FakeCluster) -> No
     check(response, 400, "x-kvferry-namespace", "invalid_request")
 
 
-async def test_unknown_routes_and_methods(cluster: FakeCluster) -> None:
+async def test_unknown_routes_get_404_and_unknown_methods_405(cluster: FakeCluster) -> None:
     check(await cluster.http.get("/v1/nothing"), 404, None, "not_found")
     check(await cluster.http.post("/"), 404, None, "not_found")
     check(await cluster.http.get("/v1/completions"), 405, None, "method_not_allowed")
@@ -287,6 +287,6 @@ async def test_a_body_over_the_limit_is_refused_unread(cluster: FakeCluster) -> 
     writer.close()
 
 
-async def test_nothing_has_crashed(cluster: FakeCluster) -> None:
+async def test_router_still_serves_after_all_refusals(cluster: FakeCluster) -> None:
     assert (await cluster.complete(max_tokens=2)).status_code == 200
     assert (await cluster.chat(max_tokens=2)).status_code == 200

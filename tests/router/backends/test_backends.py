@@ -76,7 +76,7 @@ async def test_readiness_and_admin_show_instances_and_daemons(backend, model_dir
     assert (state["nodes"][-1]["node"], state["nodes"][-1]["pool"]["total"]) == ("store", 64)
 
 
-async def test_models_and_bad_requests(backend):
+async def test_models_are_listed_and_bad_requests_are_refused(backend):
     async with backend.start(max_body_bytes=1000) as cluster:
         assert (await cluster.http.get("/v1/models/tiny")).json()["id"] == "tiny"
         assert (await cluster.http.get("/v1/models/other")).status_code == 404

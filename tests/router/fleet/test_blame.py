@@ -37,7 +37,7 @@ HANDOFF = Where(stage=Stage.HANDOFF)
         (apply_health(StoppingError(""), is_healthy=True), Scope.INSTANCE),
     ],
 )
-def test_scope(error, scope):
+def test_each_error_is_attributed_to_its_scope(error, scope):
     assert find_scope(error) is scope
 
 

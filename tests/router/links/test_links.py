@@ -115,7 +115,7 @@ def test_repeats_on_a_busy_fleet_do_not_delay_an_incident():
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_fewer_than_three_peers_cannot_tell(names):
+def test_fault_is_not_attributed_with_fewer_than_three_peers(names):
     tracker = plant({("a", None, None): 0.2}, names).tracker
     assert sorted(list_open(tracker)) == [("unknown", "a", name) for name in names[1:]]
     assert all("cannot tell" in each.summary for each in tracker.incidents.open.values())

@@ -55,7 +55,7 @@ class Instance:
         return cause, detail
 
 
-def test_system_prompt_that_is_shorter_than_a_block():
+def test_system_prompt_shorter_than_a_block_is_a_below_block_miss():
     instance = Instance(784, has_states=True)
     instance.send(chat(write(240), write(100, 1)), 350, 0)
     assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
@@ -72,13 +72,13 @@ def test_tools_that_the_template_ignores_cost_no_hit():
     assert second["prompt_cache_diagnostics"] == {"type": "cache_hit"}
 
 
-def test_hits_that_are_coarser_than_the_reported_blocks():
+def test_hits_coarser_than_the_reported_blocks_explain_a_below_block_miss():
     instance = Instance(2, hit_tokens=4096)
     instance.send(chat("", write(2048)), 2048, 0)
     assert instance.send(chat("", write(2048)), 2048, 0) == (Cause.BELOW_BLOCK, "blocks of 4096 tokens")
 
 
-def test_speculative_decoding_drops_the_last_block():
+def test_block_dropped_by_speculative_decoding_is_a_below_block_miss():
     instance = Instance(1536, has_states=True)
     for num_tokens, num_cached in ((4000, 1536), (2500, 0)):
         instance.send(chat("", write(num_tokens)), num_tokens, 0)
@@ -86,14 +86,14 @@ def test_speculative_decoding_drops_the_last_block():
 
 
 @pytest.mark.parametrize("path", [CHAT, TEXT])
-def test_state_lies_in_the_tokens_that_differ(path):
+def test_state_saved_within_the_differing_tokens_is_a_no_state_miss(path):
     instance = Instance(528, has_states=True)
     for seed, cause in enumerate((Cause.NEW_CONTENT, Cause.NO_STATE)):
         texts = write(1600), write(600, seed)
         assert instance.send(chat(*texts) if path == CHAT else {"prompt": "".join(texts)}, 2200, 0, path)[0] is cause
 
 
-def test_state_lies_in_the_opening_of_the_response():
+def test_state_saved_in_the_opening_of_the_response_is_a_no_state_miss():
     instance = Instance(64, has_states=True)
     turns = [write(100), write(900)]
     instance.send(chat(*turns), 1026, 0)
@@ -177,13 +177,13 @@ def test_single_block_equals_its_string(fields, kind):
     assert len({split({"input": [fields | {"content": each}]}).pack_hashes() for each in contents}) == 1
 
 
-def test_timestamp_in_the_system_prompt_of_single_turns():
+def test_timestamp_in_the_system_prompt_is_a_system_changed_miss():
     instance = Instance()
     causes = [instance.send(chat(f"It is 12:0{n}. {write(900)} Request {n}.", write(40, n)), 960, 0)[0] for n in range(2)]
     assert causes == [Cause.NEW_CONTENT, Cause.SYSTEM_CHANGED]
 
 
-def test_system_message_that_the_template_moves_to_the_start():
+def test_system_message_that_the_template_moves_to_the_start_is_a_system_changed_miss():
     instance = Instance()
     turns = [write(1800), write(60000)]
     instance.send(chat(*turns), 61800, 0)
@@ -192,7 +192,7 @@ def test_system_message_that_the_template_moves_to_the_start():
 
 
 @pytest.mark.parametrize("ranks", [(None, None), (0, 3)])
-def test_turns_that_rotate_over_data_parallel_ranks(ranks):
+def test_turn_on_another_data_parallel_rank_is_a_routed_elsewhere_miss(ranks):
     instance = Instance(256, rank_loads=[0] * 4)
     turns = [write(100), write(30000)]
     instance.send(chat(*turns), 30100, 0, rank=ranks[0])
@@ -212,7 +212,7 @@ def test_engine_that_never_hits_is_not_said_to_evict():
     assert instance.send(body, 3100, 0)[0] is Cause.CACHE_OFF
 
 
-def test_prefix_that_is_still_being_computed():
+def test_prefix_that_is_still_being_computed_is_a_not_ready_miss():
     instance = Instance()
     instance.dispatch(chat(write(3000), "one"))
     assert instance.send(chat(write(3000), "two"), 3010, 0)[0] is Cause.NOT_READY
@@ -278,7 +278,7 @@ def test_option_is_a_reason_only_if_it_has_cost_a_hit(field, reason):
         ({"lookup": [LookupPart(0, 62, MissReason.NEVER_STORED)]}, Cause.ROUTED_ELSEWHERE, "last on a"),
     ],
 )
-def test_evidence_from_the_stores(evidence, cause, detail):
+def test_evidence_from_the_stores_decides_the_cause(evidence, cause, detail):
     memory = PromptMemory()
     for instance in "ab":
         match = memory.add("", split(chat("", write(1000))), BASE)

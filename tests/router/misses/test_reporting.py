@@ -82,7 +82,7 @@ async def get_largest_miss(fleet):
     return largest["cause"], largest["detail"]
 
 
-async def test_prefix_that_a_store_has_but_did_not_deliver(tmp_path, monkeypatch):
+async def test_prefix_that_a_store_has_but_did_not_deliver_is_named_as_the_cause(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     async with store_fleet(tmp_path) as fleet:

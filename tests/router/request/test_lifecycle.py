@@ -34,7 +34,7 @@ def machine(*, needs_decode: bool = True, streams: bool = True, deadline: float 
     return Attempts(Rules(needs_decode=needs_decode, streams=streams, deadline=deadline))
 
 
-def test_a_request_that_goes_well() -> None:
+def test_successful_request_chooses_grants_prefills_and_decodes() -> None:
     attempts = machine()
     assert attempts.start() == [steps.Choose()]
     assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
@@ -62,7 +62,7 @@ def test_one_token_needs_no_grant() -> None:
     assert attempts.handle(steps.FirstToken(last=True, token=7), 0) == [steps.Emit(), steps.Cancel(Part.PREFILL), steps.End(None)]
 
 
-def test_the_report_is_waited_for_a_moment() -> None:
+def test_request_waits_briefly_for_the_handoff_report() -> None:
     attempts = machine()
     for event in (steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7)):
         attempts.handle(event, 0)
@@ -72,7 +72,7 @@ def test_the_report_is_waited_for_a_moment() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_which_errors_are_tried_again(reason: Reason) -> None:
+def test_only_retryable_errors_are_retried(reason: Reason) -> None:
     again = {
         Reason.PEER_UNAVAILABLE, Reason.STALE_GRANT, Reason.OUT_OF_BLOCKS, Reason.OVERLOADED, Reason.CANCELLED,
         Reason.WRONG_ROLE, Reason.VERSION_MISMATCH, Reason.LAYOUT_MISMATCH, Reason.FINGERPRINT_MISMATCH,
@@ -86,7 +86,7 @@ def test_which_errors_are_tried_again(reason: Reason) -> None:
     assert isinstance(commands[-1], steps.StartTimer if reason in again else steps.End)
 
 
-def test_a_defect_is_tried_again_once_whatever_failed_before() -> None:
+def test_internal_error_is_retried_once_whatever_failed_before() -> None:
     attempts = machine()
     ends = []
     for error in (OutOfBlocksError("full"), InternalError("odd"), PeerUnavailableError("gone"), InternalError("odd")):
@@ -97,7 +97,7 @@ def test_a_defect_is_tried_again_once_whatever_failed_before() -> None:
     assert ends == [False, False, False, True]
 
 
-def test_a_full_pool_is_waited_for_no_longer_than_the_bound() -> None:
+def test_wait_for_a_full_pool_is_bounded() -> None:
     attempts = machine(deadline=1e9)
     now = 0.0
     ended: list[steps.Command] = []
@@ -112,7 +112,7 @@ def test_a_full_pool_is_waited_for_no_longer_than_the_bound() -> None:
     assert FULL_SECONDS <= now < FULL_SECONDS + 2
 
 
-def test_a_pool_that_was_full_before_the_last_grant_does_not_count() -> None:
+def test_successful_grant_restarts_the_wait_for_a_full_pool() -> None:
     attempts = machine(deadline=1e9)
     for event in (steps.Chosen(), steps.Failed(Part.GRANT, OutOfBlocksError("full")), steps.TimerFired(), steps.Chosen()):
         attempts.handle(event, 0)
@@ -121,7 +121,7 @@ def test_a_pool_that_was_full_before_the_last_grant_does_not_count() -> None:
     assert isinstance(commands[-1], steps.StartTimer)
 
 
-def test_a_busy_prefill_worker_is_waited_for_no_longer_though_there_is_room_for_the_prompt() -> None:
+def test_wait_for_a_busy_prefill_worker_is_bounded_despite_successful_grants() -> None:
     attempts = machine(deadline=1e9)
     busy = steps.Failed(Part.PREFILL, OverloadedError("busy"))
     for now in (0.0, FULL_SECONDS - 1):
@@ -134,7 +134,7 @@ def test_a_busy_prefill_worker_is_waited_for_no_longer_though_there_is_room_for_
     assert isinstance(attempts.handle(busy, FULL_SECONDS)[-1], steps.End)
 
 
-def test_a_deadline_that_comes_while_the_pool_is_full_says_so() -> None:
+def test_deadline_during_a_full_pool_is_reported_as_out_of_blocks() -> None:
     full = OutOfBlocksError("full")
     for events in ((), (steps.TimerFired(),), (steps.TimerFired(), steps.Chosen())):
         attempts = machine(deadline=5)
@@ -149,7 +149,7 @@ def test_a_deadline_that_comes_while_the_pool_is_full_says_so() -> None:
     assert isinstance(ended.error, DeadlineExceededError), "it had room and was too slow"
 
 
-def test_after_a_token_was_seen_the_client_is_told() -> None:
+def test_failure_after_the_first_token_reaches_the_client() -> None:
     attempts = machine()
     for event in (steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7)):
         attempts.handle(event, 0)
@@ -169,7 +169,7 @@ def resumed(attempts: Attempts) -> None:
         attempts.handle(following, 1)
 
 
-def test_a_stream_whose_pages_arrived_changed_goes_on_after_the_token_that_the_client_has() -> None:
+def test_stream_with_corrupted_pages_resumes_after_the_token_already_sent() -> None:
     attempts = machine()
     resumed(attempts)
     assert attempts.handle(steps.FirstToken(last=False, token=7), 1) == [steps.StartDecode()]
@@ -178,7 +178,7 @@ def test_a_stream_whose_pages_arrived_changed_goes_on_after_the_token_that_the_c
     assert attempts.handle(steps.Failed(Part.DECODE, GONE), 1)[-1] == steps.End(GONE)
 
 
-def test_it_is_computed_again_as_often_as_pages_arrive_changed_and_whoever_dies_before_its_token() -> None:
+def test_recomputation_after_corrupted_pages_survives_further_failures() -> None:
     attempts = machine()
     resumed(attempts)
     assert isinstance(attempts.handle(steps.Failed(Part.PREFILL, GONE), 1)[-1], steps.StartTimer)
@@ -188,7 +188,7 @@ def test_it_is_computed_again_as_often_as_pages_arrive_changed_and_whoever_dies_
 
 
 @pytest.mark.parametrize("first", [steps.FirstToken(last=False, token=8), steps.FirstToken(last=True, token=7)])
-def test_a_stream_ends_where_its_answer_begins_otherwise_the_second_time(first: steps.FirstToken) -> None:
+def test_stream_fails_if_the_recomputed_first_token_differs(first: steps.FirstToken) -> None:
     attempts = machine()
     resumed(attempts)
     commands = attempts.handle(first, 1)
@@ -198,7 +198,7 @@ def test_a_stream_ends_where_its_answer_begins_otherwise_the_second_time(first: 
     assert isinstance(commands[-1].error, ChecksumMismatchError)
 
 
-def test_the_deadline_s_error_says_what_was_waited_for() -> None:
+def test_deadline_error_names_the_stage_that_was_pending() -> None:
 
     def late(attempts: Attempts) -> tuple[Stage | None, str]:
         ended = copy.deepcopy(attempts).handle(steps.DeadlinePassed(), 100)[-1]
@@ -226,7 +226,7 @@ def test_the_deadline_s_error_says_what_was_waited_for() -> None:
     ]
 
 
-def test_prefill_may_fail_once_every_page_is_in() -> None:
+def test_prefill_may_fail_once_every_page_has_arrived() -> None:
     attempts = machine()
     for event in (steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.Decoded(last=False)):
         attempts.handle(event, 0)
@@ -234,7 +234,7 @@ def test_prefill_may_fail_once_every_page_is_in() -> None:
     assert attempts.handle(steps.Decoded(last=True), 0)[-1] == steps.End(None)
 
 
-def test_an_event_that_cannot_come_changes_nothing() -> None:
+def test_impossible_event_is_refused_and_changes_nothing() -> None:
     attempts = machine()
     with pytest.raises(InternalError):
         attempts.handle(steps.Granted(), 0)
@@ -252,7 +252,7 @@ ERRORS = [
 
 
 @given(st.integers(), st.booleans(), st.booleans())
-def test_any_order_of_events(seed: int, needs_decode: bool, streams: bool) -> None:
+def test_invariants_hold_for_any_order_of_events(seed: int, needs_decode: bool, streams: bool) -> None:
     """A world that answers commands truthfully and otherwise as it likes, until the end."""
     chance = random.Random(seed)
     world = World(machine(needs_decode=needs_decode, streams=streams), chance, streams=streams)
@@ -370,7 +370,7 @@ class World:
                     pass
 
 
-def test_the_table_covers_leaving_and_the_deadline_in_every_state() -> None:
+def test_every_state_handles_a_disconnect_and_the_deadline() -> None:
     for state in State:
         for event in (steps.CallerLeft, steps.DeadlinePassed):
             assert ((state, event) in _TRANSITIONS) == (state is not State.ENDED)

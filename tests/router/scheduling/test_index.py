@@ -34,7 +34,7 @@ class Knows(EmbeddedDirectory):
         return Replica(ONE, 4), Replica(TWO, 1)
 
 
-async def test_parts_of_a_prompt() -> None:
+async def test_index_reports_the_fraction_of_a_prompt_that_each_node_stores() -> None:
     clock = ManualClock()
     index = Index(Knows(clock), clock)
     assert await index.shares(KEYS) == {ONE: 1.0, TWO: 0.25}
@@ -42,7 +42,7 @@ async def test_parts_of_a_prompt() -> None:
 
 
 @pytest.mark.parametrize("trouble", ["fails", "hangs"])
-async def test_a_directory_in_trouble_is_left_alone_for_a_while(trouble: str) -> None:
+async def test_failing_directory_is_skipped_for_a_while(trouble: str) -> None:
     clock = ManualClock()
     directory = Knows(clock)
     directory.trouble = trouble

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 22), marks=pytest.mark.extended)])
 @pytest.mark.parametrize("eviction", Eviction)
-def test_both_tables_do_the_same(eviction, seeds, monkeypatch):
+def test_native_and_python_tables_behave_alike(eviction, seeds, monkeypatch):
     """GDSF can differ for other seeds: only in Python does a deleted key keep the priority of its children."""
     for seed in seeds:
         native = Operations(seed, eviction)
@@ -63,7 +63,7 @@ def test_a_subclass_of_a_built_in_policy_decides():
     assert set(pool.stored()) == {b"a", b"c"}
 
 
-def test_both_key_maps_do_the_same():
+def test_native_and_python_key_maps_behave_alike():
     random = Random(0)
     keys = [random.randbytes(random.choice((16, 16, 16, 3, 40))) for _ in range(3000)]
     native = create_key_map(2)

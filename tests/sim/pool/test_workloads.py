@@ -27,7 +27,7 @@ def test_prompts_of_values_stay_whole_and_beat_lru():
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(4, 80))])
-def test_drawn_workloads(seed):
+def test_default_policy_holds_up_against_lru_on_random_workloads(seed):
     assert_near_lru(draw_workload(seed))
 
 

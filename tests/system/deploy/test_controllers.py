@@ -78,7 +78,7 @@ def check_ipc_lock(sidecar):
     assert re.search(r"CapEff:\s+0+\n", sidecar.execute(["cat", "/proc/self/status"]).stdout)
 
 
-def test_drain_of_the_node_that_has_every_pod(cluster):
+def test_draining_the_node_that_has_every_pod_loses_no_request(cluster):
     """CI starts no other pods, so this also checks that a non-root sidecar gets the capability that RDMA needs."""
     install_on_first_node(cluster, VALUES | {"rdma": RDMA})
     check_ipc_lock(cluster.list_pods("decode")[0].sandbox.containers["sidecar"])
@@ -90,7 +90,7 @@ def test_drain_of_the_node_that_has_every_pod(cluster):
 
 
 @pytest.mark.extended
-def test_upgrade_and_rollback(cluster, released_chart):
+def test_upgrade_and_rollback_lose_no_request(cluster, released_chart):
     cluster.install(VALUES | RELEASED_IMAGE, chart=released_chart)
     # A released router that stops closes connections without notice. The pause lets a client see that before it reuses one.
     with send_traffic(cluster, pause_seconds=0.2) as traffic:
@@ -103,7 +103,7 @@ def test_upgrade_and_rollback(cluster, released_chart):
 
 
 @pytest.mark.extended
-def test_scaling_a_drain_and_the_loss_of_redis(cluster):
+def test_scaling_a_drain_and_the_loss_of_redis_lose_no_request(cluster):
     cluster.install(VALUES)
     with send_traffic(cluster) as traffic:
         cluster.install(VALUES | scale(router=3, prefill=2, decode=3))
@@ -119,7 +119,7 @@ def test_scaling_a_drain_and_the_loss_of_redis(cluster):
 
 
 @pytest.mark.extended
-def test_stateful_set_on_the_host_network_with_an_init_container(runtime):
+def test_stateful_set_with_host_network_and_an_init_container_rolls_over(runtime):
     cluster = start_with_mocks(runtime, num_nodes=4)  # An engine takes its host's ports.
     for index in range(2):
         volume = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
@@ -151,7 +151,7 @@ def test_pods_do_not_wait_for_replacements_that_will_not_come(cluster):
 
 @needs_vllm
 @pytest.mark.extended
-def test_upgrade_over_vllm(runtime, released_chart, model):
+def test_upgrade_over_real_vllm_loses_no_request(runtime, released_chart, model):
     cluster = Cluster(runtime)
     values = prepare_vllm(runtime, model)
     cluster.api.install(cluster.namespace, values | RELEASED_IMAGE, chart=released_chart)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.e2e
 PROMPT = "The ferry crosses the river at night, "
 
 
-def test_a_stream_says_what_the_whole_answer_says(shared_cluster: ClusterProcess) -> None:
+def test_stream_equals_the_non_streaming_response(shared_cluster: ClusterProcess) -> None:
     fields = {"prompt": PROMPT, "max_tokens": 40, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
     whole = shared_cluster.complete(**fields).json()
     events = _stream(shared_cluster, **fields)
@@ -30,7 +30,7 @@ def test_a_stream_says_what_the_whole_answer_says(shared_cluster: ClusterProcess
     assert len(whole["prompt_token_ids"]) == whole["usage"]["prompt_tokens"] == len(PROMPT.encode())
 
 
-def test_a_seed_fixes_the_draws(shared_cluster: ClusterProcess) -> None:
+def test_a_seed_makes_sampling_reproducible(shared_cluster: ClusterProcess) -> None:
     def draw(seed: int) -> list[int]:
         fields = {
             "prompt": PROMPT,

@@ -71,7 +71,7 @@ CASES = [(name, stream) for name, bad in BAD.items() for stream in (False, True)
 
 
 @pytest.mark.parametrize(("name", "stream"), CASES, ids=[f"{name}-{'stream' if stream else 'whole'}" for name, stream in CASES])
-def test_refused_in_openais_shape(shared_cluster: ClusterProcess, name: str, stream: bool) -> None:
+def test_bad_input_gets_an_openai_error(shared_cluster: ClusterProcess, name: str, stream: bool) -> None:
     bad = BAD[name]
     content = bad.body if isinstance(bad.body, bytes) else json.dumps({**bad.body, "stream": stream}).encode()
     response = shared_cluster.http.post(
@@ -95,7 +95,7 @@ def nothing_crashes(shared_cluster: ClusterProcess) -> Iterator[None]:
     assert sorted(children(shared_cluster.process.pid)) == before
 
 
-def test_service_goes_on(shared_cluster: ClusterProcess) -> None:
+def test_cluster_still_serves_after_bad_input(shared_cluster: ClusterProcess) -> None:
     answer = shared_cluster.complete(prompt="hello", max_tokens=4, temperature=0, ignore_eos=True)
     assert answer.status_code == 200
     assert answer.json()["usage"]["completion_tokens"] == 4

@@ -42,7 +42,7 @@ def fates(explained: list[dict[str, Any]], node: str) -> list[tuple[int, int, st
     return [(part["first"], part["blocks"], part["outcome"]) for part in lookup["parts"]]
 
 
-def test_a_miss_names_the_namespace_that_had_it_and_no_later_one(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
+def test_miss_names_the_first_namespace_that_had_the_prompt(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
     prompt = "Nobody else asks for this: " + PROMPT[27:]
     first = ask(shared_cluster, "red", prompt)
     for number in range(3):  # ages are told by several calls, so what is compared must not be too close
@@ -80,7 +80,7 @@ def test_hits_and_misses_are_counted_by_namespace_and_no_tenant_reads_its_name(
     assert "green" not in shared_cluster.http.get(f"{shared_cluster.url}/admin/state.json").text
 
 
-def test_a_prompt_is_found_pinned_and_forgotten_by_text_and_by_key(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
+def test_prompt_is_found_pinned_and_evicted_by_text_and_by_key(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
     tail = "This part is of one prompt alone, and long enough for blocks. "
     ask(shared_cluster, "grey", PROMPT + tail)
     ask(shared_cluster, "grey", PROMPT + tail[::-1])

@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcess
 
 @pytest.mark.parametrize("when", [pytest.param("prefill", marks=pytest.mark.extended), "decode"])
 @pytest.mark.parametrize("victim", PROCESSES)
-def test_kill_during_a_stream(cluster: ClusterProcess, victim: str, when: str) -> None:
+def test_stream_is_unchanged_when_a_process_is_killed(cluster: ClusterProcess, victim: str, when: str) -> None:
     _ready(cluster)
     pid = cluster.pid(victim)
     prompt = PROMPT * (15 if when == "prefill" else 1)

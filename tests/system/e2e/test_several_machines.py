@@ -51,7 +51,7 @@ def _kvferry(*arguments: str) -> tuple[str, ...]:
     return (sys.executable, "-m", "kvferry.cli", *arguments)
 
 
-def test_a_cluster_over_redis_outlives_redis(tmp_path: Path) -> None:
+def test_cluster_survives_the_loss_of_redis(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model", max_position_embeddings=2048)
     redis_port = free_port("127.0.0.1", 0)
     http_port = free_port("127.0.0.1", 0)

@@ -57,7 +57,7 @@ SPLITS = (
 
 
 @pytest.mark.parametrize("split", SPLITS, ids=lambda split: split.name)
-def test_tokens_equal_generate(split: Split, tmp_path: Path) -> None:
+def test_tokens_equal_those_of_transformers_generate(split: Split, tmp_path: Path) -> None:
     model_dir = split.build(tmp_path / "model")
     prompts = _prompts(split)
     arguments = (f"--chunk-tokens={CHUNK_TOKENS}", "--pool-bytes=64MiB", *split.arguments)

@@ -32,7 +32,7 @@ SECONDS = 8.0
     ],
     ids=["llama-16-to-32-shm", "qwen3-32-to-16-tcp"],
 )
-def test_overload(build: Any, arguments: tuple[str, ...], tmp_path: Path) -> None:
+def test_overload_gives_right_responses_or_clean_refusals(build: Any, arguments: tuple[str, ...], tmp_path: Path) -> None:
     """Of the longest prompt and its answer, two fit into a pool: sequences give way, cached blocks are evicted all the time."""
     model = build(tmp_path / "model", seed=SEED)
     load = Load(make_asks(model, random.Random(SEED), 40), CLIENTS, DEADLINE, seed=str(SEED))

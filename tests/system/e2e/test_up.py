@@ -67,7 +67,7 @@ def _file(directory: Path) -> Path:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.extended] * (name == "pool-below-one-block")) for name in REFUSALS]
 )
-def test_refuses_in_one_line_and_leaves_nothing(name: str, tmp_path: Path) -> None:
+def test_up_refuses_bad_options_in_one_line_and_leaves_nothing(name: str, tmp_path: Path) -> None:
     refusal = REFUSALS[name](tmp_path)
     done = run_up(["--port=0", *refusal.arguments], env={MARK: str(tmp_path)})
     assert done.returncode == 2, done
@@ -124,7 +124,7 @@ _HANG_UP = pytest.param(
 
 
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.extended), signal.SIGTERM, _HANG_UP])
-def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
+def test_stopping_leaves_no_processes_or_files(number: signal.Signals, tmp_path: Path) -> None:
     mock = number != signal.SIGINT  # Workers get SIGTERM in every case, so one case covers the real worker's shutdown.
     model = tiny_llama(tmp_path / "model")
     before = set(SHM.iterdir())
@@ -140,7 +140,7 @@ def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_a_demo_that_was_interrupted_does_not_say_that_all_was_equal(tmp_path: Path) -> None:
+def test_interrupted_demo_does_not_report_success(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
     command = [sys.executable, "-m", "kvferry.cli", "demo", f"--model={model}", f"--run-dir={tmp_path / 'run'}"]
     with subprocess.Popen([*command, "--pool-bytes=64MiB"]) as demo:
@@ -169,7 +169,7 @@ def test_a_dead_process_is_restarted_and_the_event_is_shown(tmp_path: Path) -> N
 
 
 @pytest.mark.extended
-def test_a_drained_node_finishes_leaves_its_blocks_to_another_and_comes_back(tmp_path: Path) -> None:
+def test_drained_node_finishes_migrates_its_blocks_and_restarts(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
     with (
         started(model, tmp_path / "run", "--pool-bytes=64MiB", "--prefill=2", mock=True) as cluster,

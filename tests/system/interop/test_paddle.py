@@ -27,7 +27,7 @@ def assert_equal(ours, theirs):
 
 
 @pytest.mark.parametrize("dtype", [paddle.float32, paddle.float16, paddle.bfloat16, paddle.float8_e4m3fn, paddle.uint8], ids=str)
-def test_store(connect, dtype):
+def test_paddle_tensors_round_trip_through_the_store(connect, dtype):
     client = connect(replace(SPEC, dtype=dtype))
     kv = to_paddle(abs(random_kv(8)) * 20, dtype)
     assert client.get(range(8)).shape == [3, 2, 0, 4, 16]

@@ -59,7 +59,7 @@ async def run_tool(tmp_path_factory):
             yield run
 
 
-async def test_aiperf(run_tool):
+async def test_documented_aiperf_command_runs(run_tool):
     report = await run_tool("aiperf", "aiperf/profile_export_aiperf.json")
     assert not report["error_summary"]
     assert report["request_count"]["avg"] == NUM_REQUESTS
@@ -67,7 +67,7 @@ async def test_aiperf(run_tool):
     assert 0 < report["time_to_first_token"]["avg"] < report["request_latency"]["avg"]
 
 
-async def test_guidellm(run_tool):
+async def test_documented_guidellm_command_runs(run_tool):
     [metrics] = [each["metrics"] for each in (await run_tool("guidellm", "guidellm.json"))["benchmarks"]]
     assert metrics["request_totals"]["successful"] == metrics["request_totals"]["total"] == NUM_REQUESTS
     assert metrics["output_token_count"]["successful"]["mean"] == NUM_OUTPUT_TOKENS

@@ -57,7 +57,7 @@ async def list_nodes(url):
         (DIRECTORY, "DirectoryService/ListNodes", "sidecar", "server"),
     ],
 )
-async def test_grpc_port(cluster, port, method, right_role, wrong_role):
+async def test_grpc_port_refuses_wrong_roles_and_bad_certificates(cluster, port, method, right_role, wrong_role):
     service, _, name = method.partition("/")
     method = rpc.Rpc(f"kvferry.v1.{service}", name, api.GET_STATUS.request, api.GET_STATUS.request)  # Both messages are empty.
     host, role = (cluster.instances[0], "sidecar") if port in (CONTROL, WORKER) else (cluster.routers[0], "router")
@@ -98,7 +98,7 @@ async def test_administrator_lists_blocks(cluster):
 
 
 @pytest.mark.parametrize("path", [Path.TCP, Path.SHM, Path.RDMA])
-async def test_data_port(cluster, monkeypatch, path):
+async def test_data_port_refuses_bad_certificates(cluster, monkeypatch, path):
     host = cluster.instances[-1]
     [node] = [node for node in await list_nodes(cluster.format_redis_url()) if node.address.node == host.name]
     hello = Hello(Identity(node.address, node.worker.layout, node.worker.fingerprint), path, "0" * 16, 0, ())
@@ -110,7 +110,7 @@ async def test_data_port(cluster, monkeypatch, path):
 
 
 @pytest.mark.parametrize("certificate", ["plaintext", "missing", "expired", "foreign", "server", "admin"])
-async def test_doctor_port(cluster, monkeypatch, certificate):
+async def test_doctor_port_admits_only_an_admin_certificate(cluster, monkeypatch, certificate):
     monkeypatch.setattr("kvferry.security.credentials._credentials", cluster.pki.load_unchecked(certificate))
     with cluster.network.add_host(f"doctor-{certificate}") as host:
         host.start_kvferry("doctor", f"--listen={host.ip}:7900", f"--mtls-dir={cluster.pki / 'sidecar'}")
@@ -118,7 +118,7 @@ async def test_doctor_port(cluster, monkeypatch, certificate):
     assert ("GB/s" if certificate == "admin" else DATA_REASONS[certificate][0]) in row.why
 
 
-async def test_redis_port(cluster):
+async def test_redis_port_refuses_bad_certificates(cluster):
     for certificate, reason in (
         ("missing", "did not return a certificate"),
         ("expired", "verify failed"),
@@ -133,7 +133,7 @@ async def test_redis_port(cluster):
         assert REDIS_PASSWORD not in str(refusal.value)
 
 
-async def test_http_port(cluster):
+async def test_http_port_refuses_missing_and_invalid_keys(cluster):
     async def responds(key, status, reason=""):
         response = await cluster.request(cluster.routers[0], "/admin/state.json", key)
         return response.status_code == status and reason in response.text

@@ -13,7 +13,7 @@ from tests.system.pressure.load import Load
 
 
 @pytest.mark.parametrize("eviction", Eviction)
-def test_a_pool_in_demand_evicts_nothing_that_is_held_and_refuses_nothing_that_it_has(eviction: Eviction) -> None:
+def test_pool_under_pressure_evicts_no_held_block_and_refuses_no_request_that_fits(eviction: Eviction) -> None:
     load = Load(Random(eviction.value), 400, eviction)
     for step in range(6000):
         load.step()
@@ -25,7 +25,7 @@ def test_a_pool_in_demand_evicts_nothing_that_is_held_and_refuses_nothing_that_i
 
 
 @given(seed=st.integers(0, 1 << 32), size=st.integers(8, 40), eviction=st.sampled_from(Eviction))
-def test_no_block_goes_before_one_that_continues_it(seed: int, size: int, eviction: Eviction) -> None:
+def test_no_block_is_evicted_before_its_descendants(seed: int, size: int, eviction: Eviction) -> None:
     load = Load(Random(seed), size, eviction)
     for _ in range(200):
         load.step()

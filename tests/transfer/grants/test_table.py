@@ -110,7 +110,7 @@ ENDINGS = pytest.mark.parametrize(
 )
 
 
-def test_pages_that_all_come_make_a_grant_complete_once_its_window_is_quiet() -> None:
+def test_grant_completes_once_all_pages_have_arrived_and_its_window_has_quiesced() -> None:
     it = Opened()
     assert it.commands == [OpenWindow(it.grant)]
     it.arrive(replace(WHOLE, first_layer=1, layers=1), now=40.0)
@@ -129,7 +129,7 @@ def test_pages_that_all_come_make_a_grant_complete_once_its_window_is_quiet() ->
     assert len(it.commands) == 3
 
 
-def test_nothing_to_move_is_complete_when_opened_and_has_no_window() -> None:
+def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_window() -> None:
     it = Opened(grant_of(tokens=12, cached=12))
     assert it.commands == [Completed(it.grant)]
     assert it.state() is GrantState.COMPLETE
@@ -138,7 +138,7 @@ def test_nothing_to_move_is_complete_when_opened_and_has_no_window() -> None:
 
 
 @ENDINGS
-def test_however_a_grant_ends_its_blocks_are_kept_until_its_window_is_quiet(ending: Callable[[Opened], None]) -> None:
+def test_blocks_of_an_ended_grant_are_held_until_its_window_has_quiesced(ending: Callable[[Opened], None]) -> None:
     it = Opened()
     it.arrive(replace(WHOLE, layers=1))
     ending(it)
@@ -158,7 +158,7 @@ def test_however_a_grant_ends_its_blocks_are_kept_until_its_window_is_quiet(endi
 
 
 @ENDINGS
-def test_a_window_closes_once_also_when_its_grant_ends_while_it_is_closing(ending: Callable[[Opened], None]) -> None:
+def test_window_closes_once_even_if_its_grant_ends_while_it_is_closing(ending: Callable[[Opened], None]) -> None:
     it = Opened()
     it.arrive(WHOLE)
     if ending is Opened.peer_failed:
@@ -194,7 +194,7 @@ def test_a_complete_grant_outlives_its_writer_but_not_its_deadline() -> None:
     assert it.state() is GrantState.GONE
 
 
-def test_pages_that_came_again_before_the_window_closed_break_even_a_complete_grant() -> None:
+def test_duplicate_pages_before_the_window_closed_fail_even_a_complete_grant() -> None:
     """News of an arrival may wait behind that which completed the grant."""
     it = Opened()
     it.arrive(WHOLE)
@@ -209,7 +209,7 @@ def verified() -> Opened:
 
 
 @pytest.mark.parametrize("first", ["pages", "checksums"])
-def test_pages_are_checked_once_nobody_can_change_them(first: str) -> None:
+def test_pages_are_verified_only_once_they_can_no_longer_change(first: str) -> None:
     it = verified()
     if first == "pages":
         it.arrive(WHOLE)
@@ -228,7 +228,7 @@ def test_pages_are_checked_once_nobody_can_change_them(first: str) -> None:
     it.table.adopt(it.grant.grant, EPOCH)
 
 
-def test_pages_with_other_checksums_are_never_complete() -> None:
+def test_pages_with_wrong_checksums_never_complete() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12)
@@ -256,7 +256,7 @@ def test_a_grant_that_ends_while_it_is_checked_frees_its_blocks_at_once(end: Cal
     assert len(it.commands) == 5
 
 
-def test_checksums_that_are_told_again_change_nothing() -> None:
+def test_repeated_checksums_change_nothing() -> None:
     """The writer does so when a connection broke, since nobody tells it whether they had come."""
     it = verified()
     it.vouch(11, 12)
@@ -268,7 +268,7 @@ def test_checksums_that_are_told_again_change_nothing() -> None:
     assert it.kinds == [OpenWindow, CloseWindow, CheckPages, Completed]
 
 
-def test_a_writer_that_is_lost_before_it_vouched_fails_the_grant() -> None:
+def test_writer_that_is_lost_before_it_sends_checksums_fails_the_grant() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.peer_failed()
@@ -276,7 +276,7 @@ def test_a_writer_that_is_lost_before_it_vouched_fails_the_grant() -> None:
 
 
 @pytest.mark.parametrize("checksums", [(), (1, 2, 3)])
-def test_checksums_that_are_not_owed_break_the_grant(checksums: tuple[int, ...]) -> None:
+def test_unexpected_checksums_fail_the_grant(checksums: tuple[int, ...]) -> None:
     it = verified()
     it.vouch(*checksums)
     assert it.kinds == [OpenWindow, Failed, CloseWindow]
@@ -284,7 +284,7 @@ def test_checksums_that_are_not_owed_break_the_grant(checksums: tuple[int, ...])
     assert isinstance(it.commands[1].error, ProtocolError)
 
 
-def test_checksums_that_are_told_again_are_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_batches_of_checksums_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.transfer.grants.arrivals.MAX_CHECKSUMS", 1)
     it = verified()
     it.arrive(WHOLE)
@@ -303,7 +303,7 @@ def test_checksums_for_blocks_that_are_not_checked_fail_the_grant(first_block: i
     assert isinstance(failed.error, ProtocolError)
 
 
-def test_checksums_that_come_late_do_not_count() -> None:
+def test_checksums_after_the_deadline_do_not_count() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12, now=100.0)
@@ -312,7 +312,7 @@ def test_checksums_that_come_late_do_not_count() -> None:
 
 
 @pytest.mark.parametrize("told", [(), (11,)])
-def test_of_a_writer_that_knows_no_checksums_none_more_are_waited_for(told: tuple[int, ...]) -> None:
+def test_grant_stops_waiting_for_checksums_from_a_writer_without_support(told: tuple[int, ...]) -> None:
     it = verified()
     if told:
         it.vouch(*told)
@@ -327,7 +327,7 @@ def test_of_a_writer_that_knows_no_checksums_none_more_are_waited_for(told: tupl
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
-def test_quiet_is_for_closed_windows_only(end: Callable[[Opened], None]) -> None:
+def test_only_a_closed_window_can_quiesce(end: Callable[[Opened], None]) -> None:
     it = Opened()
     with pytest.raises(InternalError, match="QUIESCED in state GRANTED"):
         it.quiet()
@@ -355,7 +355,7 @@ def test_quiet_is_for_closed_windows_only(end: Callable[[Opened], None]) -> None
         (PagesReady(2**32 - 1, 2**32 - 1, 2**32 - 1, 2**32 - 1), None),
     ],
 )
-def test_pages_that_are_not_owed_break_the_grant(span: PagesReady, nbytes: int | None) -> None:
+def test_unexpected_pages_fail_the_grant(span: PagesReady, nbytes: int | None) -> None:
     it = Opened()
     it.arrive(PagesReady(0, 1, 4, 1))
     it.arrive(span, nbytes)
@@ -365,7 +365,7 @@ def test_pages_that_are_not_owed_break_the_grant(span: PagesReady, nbytes: int |
 
 
 @pytest.mark.parametrize(("number", "epoch"), [(2, 3), (1, 2), (1, 4)])
-def test_news_of_a_grant_that_is_over_is_no_news(number: int, epoch: int) -> None:
+def test_events_of_an_ended_grant_are_ignored(number: int, epoch: int) -> None:
     it = Opened()
     named = (GrantId(number), Epoch(epoch))
     assert it.table.arrived(*named, WHOLE, span_bytes(LAYOUT, WHOLE), 0.0) == ()
@@ -382,7 +382,9 @@ def test_news_of_a_grant_that_is_over_is_no_news(number: int, epoch: int) -> Non
 
 
 @given(made=sides(1), data=st.data())
-def test_a_grant_s_writable_bytes_are_those_its_writer_owes(made: tuple[list[Side], PagesReady], data: st.DataObject) -> None:
+def test_writable_bytes_of_a_grant_are_exactly_its_uncached_pages(
+    made: tuple[list[Side], PagesReady], data: st.DataObject
+) -> None:
     side = made[0][0]
     tokens = data.draw(st.integers(1, len(side.blocks) * side.layout.block_tokens))
     cached = data.draw(st.integers(0, tokens - 1))
@@ -442,7 +444,7 @@ def test_a_layer_with_a_window_may_be_written_as_chunks_of_the_prompt_need_it() 
     ],
     ids=["id in use", "cached too many", "cached negative", "few blocks", "twice", "too high", "negative", "another's"],
 )
-def test_a_grant_that_cannot_be_is_not_opened(grant: Grant) -> None:
+def test_invalid_grant_is_not_opened(grant: Grant) -> None:
     it = Opened()
     with pytest.raises(InternalError):
         it.table.open(grant, OwnerId("other"), 100.0)
@@ -472,7 +474,7 @@ def test_an_ended_grant_never_hides_an_expired_one() -> None:
     assert len(it.table.expire(30.0)) == 2
 
 
-def test_what_ended_grants_leave_behind_is_bounded() -> None:
+def test_state_of_ended_grants_is_bounded() -> None:
     table = GrantTable(LAYOUT)
     for number in range(1000):
         table.open(grant_of(number), OWNER, 1e6)

@@ -82,7 +82,7 @@ def bytes_checked(target: Side, grant: Grant, block: int) -> set[int]:
     return found
 
 
-def test_with_every_first_block_all_are_checked_and_else_as_many_less() -> None:
+def test_sampling_checks_every_block_equally_often() -> None:
     grant = Grant(GrantId(0), Epoch(1), RequestId("r"), tuple(BlockId(block) for block in range(12)), 46, 9)
     for every in (1, 3, 5, 20):
         seen: list[int] = []

@@ -15,7 +15,7 @@ from tests.transfer.layouts import cells, spans
 
 
 @given(st.lists(spans(4, 30), max_size=40))
-def test_a_cell_is_taken_once(offered: list[PagesReady]) -> None:
+def test_duplicate_pages_are_refused(offered: list[PagesReady]) -> None:
     coverage = Coverage(4)
     taken = set[tuple[int, int]]()
     for span in offered:
@@ -31,7 +31,7 @@ def test_a_cell_is_taken_once(offered: list[PagesReady]) -> None:
 
 
 @given(st.lists(spans(4, 4), max_size=30), st.integers(0, 3), st.integers(1, 4))
-def test_layers_are_whole_in_order(offered: list[PagesReady], first: int, count: int) -> None:
+def test_layers_complete_in_order(offered: list[PagesReady], first: int, count: int) -> None:
     coverage = Coverage(4)
     taken = set[tuple[int, int]]()
     wanted = range(first, min(first + count, 4))

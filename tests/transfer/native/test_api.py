@@ -50,22 +50,22 @@ def imported(program: str, **environ: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.skipif(not native_required(), reason="KVFERRY_REQUIRE_CORE is not set")
-def test_the_core_carries_the_bytes_where_it_is_required() -> None:
+def test_core_is_used_where_it_is_required() -> None:
     assert ("native core" if native_allowed() else "python twin (KVFERRY_NATIVE=off)") == native.DETAIL
 
 
-def test_without_the_core_its_fallback_is_taken_and_says_why() -> None:
+def test_fallback_is_used_with_a_reason_if_the_core_is_missing() -> None:
     done = imported(_WITHOUT_CORE)
     assert done.stdout.startswith("python twin (the native core cannot be loaded: "), done
 
 
-def test_a_required_core_that_is_not_there_is_an_error() -> None:
+def test_missing_required_core_is_an_error() -> None:
     done = imported(_WITHOUT_CORE, KVFERRY_REQUIRE_CORE="1")
     assert done.returncode != 0
     assert "_core" in done.stderr
 
 
-def test_asking_for_the_fallback_goes_before_requiring_the_core() -> None:
+def test_requesting_the_fallback_overrides_requiring_the_core() -> None:
     done = imported("from kvferry.transfer import native; print(native.DETAIL)", KVFERRY_NATIVE="off", KVFERRY_REQUIRE_CORE="1")
     assert done.stdout == "python twin (KVFERRY_NATIVE=off)\n", done
 
@@ -75,7 +75,7 @@ def test_reports_name_the_fallback_in_plain_words() -> None:
     assert done.stdout == "pure-Python fallback (KVFERRY_NATIVE=off), tcp\n", done
 
 
-def test_a_core_without_checksums_takes_the_fallbacks() -> None:
+def test_core_without_checksums_uses_those_of_the_fallback() -> None:
     done = imported(_WITHOUT_CHECKSUM)
     assert done.stdout == "native core\n", done
 

@@ -28,12 +28,12 @@ def import_native(*, hide_core=False, **variables):
 
 
 @pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", True), (" ", True), ("auto", True)])
-def test_native_spellings(text, expected):
+def test_native_variable_accepts_ordinary_spellings(text, expected):
     assert native_allowed({"KVFERRY_NATIVE": text}) is expected
 
 
 @pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", False), (" ", False)])
-def test_require_core_spellings(text, expected):
+def test_require_core_variable_accepts_ordinary_spellings(text, expected):
     assert native_required({"KVFERRY_REQUIRE_CORE": text}) is expected
 
 

@@ -34,7 +34,7 @@ def extents(draw: st.DrawFn) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 class TestCopy:
     @given(extents=extents(), threads=st.integers(1, 3))
     @settings(max_examples=60)
-    def test_as_byte_by_byte(self, name: str, extents: tuple[np.ndarray, ...], threads: int) -> None:
+    def test_copy_matches_a_byte_by_byte_reference(self, name: str, extents: tuple[np.ndarray, ...], threads: int) -> None:
         module = implementation(name)
         to, of, lengths = extents
         src = np.random.default_rng(1).integers(0, 256, SIZE, dtype=np.uint8)
@@ -58,7 +58,7 @@ class TestCopy:
             module.copy(dst, src, words(0), words(0, 1), words(8))
         assert not dst.any()
 
-    def test_wrong_kinds_of_arrays(self, name: str) -> None:
+    def test_copy_refuses_arrays_of_the_wrong_kind(self, name: str) -> None:
         module = implementation(name)
         good = np.zeros(100, dtype=np.uint8)
         one = words(1)
@@ -68,7 +68,7 @@ class TestCopy:
             with pytest.raises((ValueError, TypeError)):
                 module.copy(good, bad, one, one, one)
 
-    def test_read_only_destination(self, name: str) -> None:
+    def test_copy_refuses_a_read_only_destination(self, name: str) -> None:
         module = implementation(name)
         fixed = np.zeros(100, dtype=np.uint8)
         fixed.flags.writeable = False
@@ -86,7 +86,7 @@ class TestChecksum:
             pytest.skip("the core was built without xxHash")
         return module
 
-    def test_of_extents_one_after_the_other(self, module: Any) -> None:
+    def test_checksum_covers_the_concatenated_extents_of_each_group(self, module: Any) -> None:
         memory = np.random.default_rng(1).integers(0, 256, SIZE, dtype=np.uint8)
         offsets = words(5, 100, 0, 40000, 7)
         lengths = words(3, 1000, 0, 20000, 3)
@@ -95,11 +95,11 @@ class TestChecksum:
         expected = [xxhash.xxh3_64_intdigest(b"".join(part)) for part in (pieces[:2], [], pieces[2:4])]
         assert module.checksums(memory, offsets, lengths, words(2, 2, 4)) == expected
 
-    def test_of_nothing(self, module: Any) -> None:
+    def test_checksum_of_no_extents_is_that_of_empty_input(self, module: Any) -> None:
         """The expected value is the published XXH3 digest of empty input."""
         assert module.checksums(np.zeros(1, dtype=np.uint8), words(), words(), words(0)) == [0x2D06800538D394C2]
 
-    def test_out_of_bounds(self, module: Any) -> None:
+    def test_checksum_refuses_extents_out_of_bounds(self, module: Any) -> None:
         memory = np.zeros(SIZE, dtype=np.uint8)
         for extent in ((SIZE, 1), (0, SIZE + 1), ((1 << 64) - 1, 2)):
             with pytest.raises(ValueError, match=r"."):

@@ -76,7 +76,7 @@ def long_reconnect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class TestCancel:
     @pytest.mark.usefixtures("long_reconnect_timeout")
-    def test_nothing_of_a_cancelled_write_counts(self, make_pair: MakePair) -> None:
+    def test_cancelled_write_never_arrives(self, make_pair: MakePair) -> None:
         """Source bytes modified after a cancellation are never accepted, and the batch never arrives."""
         pair = make_pair(32 * MIB, serve=False, streams=1)
         pair.mends = True
@@ -98,7 +98,7 @@ class TestCancel:
             assert not (pair.target.memory[:first] == 0xBB).any()
 
     @pytest.mark.usefixtures("long_reconnect_timeout")
-    def test_cancelled_in_the_middle(self, make_pair: MakePair) -> None:
+    def test_write_cancelled_midway_never_arrives_with_later_bytes(self, make_pair: MakePair) -> None:
         pair = make_pair(64 * MIB)
         pair.mends = True
         pair.target.open(1)
@@ -129,7 +129,7 @@ class TestCancel:
         assert (pair.initiator.memory[: 63 * MIB] == 0x55).all()
         assert (pair.initiator.memory[63 * MIB :] == 0xAA).all()
 
-    def test_what_is_over_or_unknown_cannot_be_cancelled(self, pair: Pair) -> None:
+    def test_cancelling_a_finished_or_unknown_batch_does_nothing(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         pair.link.cancel(1)
@@ -137,7 +137,7 @@ class TestCancel:
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         assert list(pair.results) == [1, 2]
 
-    def test_hundreds_cancelled_while_nobody_serves(self, make_pair: MakePair) -> None:
+    def test_hundreds_of_batches_can_be_cancelled_while_the_target_is_stalled(self, make_pair: MakePair) -> None:
         """Cancel more batches than the ring has cancellation slots."""
         pair = make_pair(serve=False)
         pair.mends = True
@@ -170,7 +170,7 @@ class TestCancel:
 
 
 @pytest.mark.parametrize("path", ["shm"])
-def test_a_batch_that_is_larger_than_the_ring_wakes_who_waits_for_its_end(pair: Pair) -> None:
+def test_batch_larger_than_the_ring_wakes_the_polling_thread(pair: Pair) -> None:
     """The polling thread must submit the slices that did not fit."""
     pair.target.open(1)
     pages = 100_000  # Each takes 24 bytes of a 1 MiB ring.
@@ -184,7 +184,7 @@ def test_a_batch_that_is_larger_than_the_ring_wakes_who_waits_for_its_end(pair: 
 
 
 class TestDeadline:
-    def test_at_the_deadline_where_nobody_serves(self, make_pair: MakePair) -> None:
+    def test_batch_fails_at_its_deadline_if_the_target_is_not_serving(self, make_pair: MakePair) -> None:
         pair = make_pair(32 * MIB, serve=False)
         pair.target.open(1)
         begun = time.monotonic()
@@ -193,12 +193,12 @@ class TestDeadline:
         assert 0.25 < time.monotonic() - begun < PATIENCE / 2
         assert pair.results[1][1] == 0
 
-    def test_one_that_has_passed(self, pair: Pair) -> None:
+    def test_expired_deadline_spares_the_link(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10], seconds=-1) in (Status.DEADLINE, Status.OK)
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
 
-    def test_none_is_infinite(self, pair: Pair) -> None:
+    def test_infinite_deadline_is_accepted(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8], seconds=float("inf")) is Status.OK
 
@@ -273,7 +273,7 @@ class TestPeersOfTheirOwn:
         pair.link.end()
         child.close()
 
-    def test_deadline_while_it_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+    def test_deadline_holds_while_the_target_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
         pair, child = target_child
         pair.mends = pair.path == "tcp"
         pair.initiator.memory[:] = 0xAA
@@ -295,7 +295,7 @@ class TestPeersOfTheirOwn:
         if pair.path == "tcp":
             assert not (pair.target.memory[:first] == 0xBB).any()
 
-    def test_reads_while_it_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+    def test_only_shared_memory_reads_succeed_while_the_target_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
         """Shared-memory reads do not need the target to run, whereas TCP reads hit their deadline."""
         pair, child = target_child
         fill(pair.target.memory, 5)
@@ -306,7 +306,7 @@ class TestPeersOfTheirOwn:
         assert pair.move(Verb.READ, [0], [0], [8 * MIB]) is Status.OK
         np.testing.assert_array_equal(pair.initiator.memory[: 8 * MIB], pair.target.memory[: 8 * MIB])
 
-    def test_it_is_killed_within_a_batch(self, target_child: tuple[Pair, Child]) -> None:
+    def test_target_killed_during_a_batch_ends_the_link(self, target_child: tuple[Pair, Child]) -> None:
         pair, child = target_child
         pair.initiator.memory[:] = 0xAA
         child.stop()  # Ensures that the kill happens mid-batch.
@@ -333,7 +333,7 @@ class TestPeersOfTheirOwn:
 
     @pytest.mark.parametrize("implementations", [(CORE, CORE)])
     @pytest.mark.parametrize("path", ["shm"])
-    def test_no_read_counts_once_it_is_killed(self, sides: Sides) -> None:
+    def test_no_read_succeeds_once_the_target_is_killed(self, sides: Sides) -> None:
         """This holds even if the target's socket stays open, as it does after a fork."""
         initiator, target, near, far, ring = sides
         child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
@@ -347,7 +347,9 @@ class TestPeersOfTheirOwn:
         assert [pair.move(Verb.READ, [0], [0], [size]) for size in (4096, 8 * MIB)] == [Status.PEER_LOST, Status.PEER_LOST]
         pair.link.end()
 
-    def test_an_initiator_is_killed_within_a_batch(self, sides: Sides, implementations: tuple[str, str], path: str) -> None:
+    def test_initiator_killed_during_a_batch_fails_only_the_windows_it_wrote(
+        self, sides: Sides, implementations: tuple[str, str], path: str
+    ) -> None:
         initiator, target, near, far, ring = sides
         target.open(1)
         target.open(2)
@@ -378,7 +380,7 @@ class TestPeersOfTheirOwn:
 
 
 class TestEnds:
-    def test_a_goodbye(self, pair: Pair) -> None:
+    def test_orderly_close_is_reported_to_the_target(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         assert pair.link.note(b"the last") == Status.OK
@@ -394,7 +396,7 @@ class TestEnds:
         assert pair.target.endpoint.close_window(1) is True, "its window was open still"
         assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.PEER_LOST
 
-    def test_a_write_that_was_told_ok_counts_though_its_initiator_ends_at_once(self, pair: Pair) -> None:
+    def test_acknowledged_write_counts_although_its_initiator_closes_at_once(self, pair: Pair) -> None:
         pair.target.open(1)
         for _ in range(20):
             assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
@@ -403,7 +405,7 @@ class TestEnds:
             pair.target.wait(EventKind.LINK_ENDED, link=pair.served)
             pair.connect()
 
-    def test_end_completes_what_is_under_way(self, make_pair: MakePair) -> None:
+    def test_closing_a_link_fails_its_batches_in_flight(self, make_pair: MakePair) -> None:
         pair = make_pair(8 * MIB, serve=False)
         for verb in Verb:
             assert pair.submit(verb, [0], [0], [8 * MIB]) is Status.OK
@@ -411,7 +413,7 @@ class TestEnds:
         assert pair.wait(1, 2) == [Status.PEER_LOST, Status.PEER_LOST]
         assert pair.initiator.endpoint.deregister(pair.initiator.region, 0.0) is True
 
-    def test_a_dropped_link(self, pair: Pair) -> None:
+    def test_link_that_the_target_drops_ends_on_both_sides(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         pair.target.endpoint.drop(pair.served)
@@ -435,7 +437,7 @@ class TestEnds:
             with near, far, pytest.raises(ValueError, match=r"."):
                 pair.target.endpoint.serve_tcp(pair.served, far.fileno())
 
-    def test_a_closed_endpoint(self, make_pair: MakePair) -> None:
+    def test_closed_endpoint_fails_new_batches(self, make_pair: MakePair) -> None:
         pair = make_pair()
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
@@ -453,7 +455,7 @@ class TestEnds:
 
 @pytest.mark.parametrize("path", ["tcp"])
 class TestStreams:
-    def test_one_of_several_breaks(self, make_pair: MakePair) -> None:
+    def test_batch_survives_the_loss_of_one_of_several_streams(self, make_pair: MakePair) -> None:
         pair = make_pair(64 * MIB, streams=3)
         fill(pair.initiator.memory, 1)
         pair.target.open(1)
@@ -473,7 +475,7 @@ class TestStreams:
 
     @pytest.mark.usefixtures("long_reconnect_timeout")
     @pytest.mark.parametrize("verb", Verb)
-    def test_the_only_one_breaks_and_another_is_added(self, make_pair: MakePair, verb: Verb) -> None:
+    def test_batch_continues_on_a_stream_that_replaces_the_only_one(self, make_pair: MakePair, verb: Verb) -> None:
         pair = make_pair(64 * MIB, streams=1)
         fill(pair.initiator.memory, 1)
         fill(pair.target.memory, 2)
@@ -496,7 +498,7 @@ class TestStreams:
             assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
 
-    def test_none_comes_back(self, make_pair: MakePair) -> None:
+    def test_link_ends_if_no_stream_returns(self, make_pair: MakePair) -> None:
         pair = make_pair(streams=1)
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
@@ -510,7 +512,7 @@ class TestStreams:
         with near, far, pytest.raises(ValueError, match=r"."):
             pair.target.endpoint.serve_tcp(pair.served, far.fileno())
 
-    def test_breaks_over_and_over(self, make_pair: MakePair) -> None:
+    def test_slices_count_once_however_often_streams_break(self, make_pair: MakePair) -> None:
         """Each slice is counted once, however often it is retransmitted."""
         pair = make_pair(32 * MIB, streams=2)
         fill(pair.initiator.memory, 1)
@@ -541,7 +543,7 @@ class TestStreams:
         assert sum(nbytes for nbytes, _ in stats) >= 32 * MIB
         assert all(0 <= seconds < PATIENCE for _, seconds in stats)
 
-    def test_what_is_no_socket(self, make_pair: MakePair) -> None:
+    def test_invalid_socket_is_refused(self, make_pair: MakePair) -> None:
         pair = make_pair()
         with pytest.raises((OSError, ValueError)):
             pair.target.endpoint.serve_tcp(12345, pair.near[0].fileno())
@@ -550,7 +552,7 @@ class TestStreams:
             pair.link.add_stream(pair.near[0].fileno())
 
 
-def test_a_window_closed_while_it_is_written_is_quiet(make_pair: MakePair) -> None:
+def test_window_closed_during_a_write_quiesces(make_pair: MakePair) -> None:
     pair = make_pair(64 * MIB)
     pair.mends = True
     pair.target.open(1)
@@ -568,7 +570,7 @@ def test_a_window_closed_while_it_is_written_is_quiet(make_pair: MakePair) -> No
     assert pair.move(Verb.WRITE, words(0), words(0), words(8), epoch=EPOCH + 1) is Status.OK
 
 
-def test_pages_move_without_helpers_where_there_are_no_more_threads() -> None:
+def test_pages_move_when_no_helper_thread_can_be_started() -> None:
     implementation("core")
     done = subprocess.run([sys.executable, "-c", _WITHOUT_THREADS], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

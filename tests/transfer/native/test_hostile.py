@@ -90,7 +90,7 @@ def ended(side: Side, raw: RawInitiator, status: Status = Status.MALFORMED) -> N
     assert event.data, "the event must include a reason"
 
 
-def test_honest_bytes(side: Side, raw: RawInitiator) -> None:
+def test_valid_raw_frames_succeed(side: Side, raw: RawInitiator) -> None:
     """Control case: valid raw frames succeed, so the other tests see failures for the intended reason."""
     still_works(side, raw)
     raw.write(2, [(0, 0, 1)])
@@ -116,7 +116,7 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG.keys())
-def test_a_write_that_contradicts_itself(side: Side, make_raw: MakeRaw, wrong: dict[str, Any]) -> None:
+def test_inconsistent_write_changes_nothing_outside_its_window(side: Side, make_raw: MakeRaw, wrong: dict[str, Any]) -> None:
     raw = make_raw()
     honest = make_raw()
     before = outside(side)
@@ -132,7 +132,7 @@ def test_a_write_that_contradicts_itself(side: Side, make_raw: MakeRaw, wrong: d
 
 
 @pytest.mark.parametrize("nbytes", [(64 << 10) + 1, 1 << 31, (1 << 64) - 1])
-def test_a_note_that_is_too_long(side: Side, raw: RawInitiator, nbytes: int) -> None:
+def test_oversized_note_ends_the_link(side: Side, raw: RawInitiator, nbytes: int) -> None:
     raw.say(
         command(NOTE, first=COMMAND.size if raw.path == "shm" else MAGIC, nbytes=nbytes)
         + (bytes(100) if raw.path == "tcp" else b"")
@@ -140,7 +140,7 @@ def test_a_note_that_is_too_long(side: Side, raw: RawInitiator, nbytes: int) -> 
     ended(side, raw)
 
 
-def test_slices_that_disagree(side: Side, raw: RawInitiator) -> None:
+def test_slices_with_different_counts_end_the_link(side: Side, raw: RawInitiator) -> None:
     raw.write(1, [(0, INSIDE[0], 10)], slice=0, slices=3)
     assert raw.answer()[1] == Status.OK
     raw.write(1, [(0, INSIDE[0], 10)], slice=1, slices=4)
@@ -161,7 +161,7 @@ def test_a_slice_counts_once(side: Side, raw: RawInitiator) -> None:
 
 
 @pytest.mark.parametrize("path", ["tcp"])
-def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Side, raw: RawInitiator) -> None:
+def test_retransmitted_slice_is_not_overwritten_by_its_first_stream(side: Side, raw: RawInitiator) -> None:
     """The initiator knows that the first stream has failed, but the target does not know yet."""
     begin = INSIDE[0]
     length = 1000
@@ -182,7 +182,7 @@ def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Si
 
 
 @pytest.mark.parametrize("path", ["tcp"])
-def test_a_number_that_is_used_again_while_a_slice_comes(side: Side, make_raw: MakeRaw) -> None:
+def test_batch_id_reused_during_a_slice_causes_no_false_arrival(side: Side, make_raw: MakeRaw) -> None:
     """Slice 1,000 is still arriving when its batch is evicted and a two-slice batch reuses the op."""
     raw = make_raw()
     honest = make_raw()
@@ -209,7 +209,7 @@ def test_a_number_that_is_used_again_while_a_slice_comes(side: Side, make_raw: M
     still_works(side, honest)
 
 
-def test_overflowing_extents(side: Side, raw: RawInitiator) -> None:
+def test_overflowing_extents_are_refused(side: Side, raw: RawInitiator) -> None:
     """Offset plus length wraps around 64 bits to a small value."""
     before = side.memory.copy()
     top = 1 << 64
@@ -219,7 +219,7 @@ def test_overflowing_extents(side: Side, raw: RawInitiator) -> None:
     np.testing.assert_array_equal(side.memory, before)
 
 
-def test_a_window_closed_within_a_payload(side: Side, path: str, make_raw: MakeRaw) -> None:
+def test_window_closed_during_a_payload_quiesces(side: Side, path: str, make_raw: MakeRaw) -> None:
     """The window quiesces within about a second, even if the rest of the payload never arrives."""
     if path == "shm":
         pytest.skip("there is no payload")
@@ -235,7 +235,7 @@ def test_a_window_closed_within_a_payload(side: Side, path: str, make_raw: MakeR
     assert not any(event.kind == EventKind.ARRIVED for event in side.seen)
 
 
-def test_a_region_given_up_within_a_payload(side: Side, path: str, make_raw: MakeRaw) -> None:
+def test_region_deregistered_during_a_payload_is_not_written_afterwards(side: Side, path: str, make_raw: MakeRaw) -> None:
     """Deregistration fails while the payload can still be written, and nothing is written once it succeeds."""
     if path == "shm":
         pytest.skip("there is no payload")
@@ -254,18 +254,18 @@ def test_a_region_given_up_within_a_payload(side: Side, path: str, make_raw: Mak
 
 @pytest.mark.parametrize("path", ["tcp"])
 class TestStreams:
-    def test_not_our_magic(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_wrong_magic_number_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         raw.say(b"GET / HTTP/1.1\r\nHost: of another protocol, which is longer than a command\r\n\r\n")
         ended(side, raw)
 
-    def test_half_a_command(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_truncated_command_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         raw.say(command(WRITE, op=1, slices=1)[:40])
         raw.hang_up()
         ended(side, raw, Status.PEER_LOST)
 
-    def test_a_frame_that_begins_behind_another_may_take_its_time(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_frame_that_starts_right_after_another_may_arrive_slowly(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         begin, length = INSIDE
         sizes = {1: 100, 2: length - 100}
@@ -279,7 +279,7 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 2)
         assert (side.memory[begin : begin + length] == 0xEE).all()
 
-    def test_an_arrival_is_told_while_the_next_payload_is_waited_for(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_arrival_is_reported_while_the_next_payload_stalls(self, side: Side, make_raw: MakeRaw) -> None:
         """The next payload can stall for a long time, for example after packet loss or when the initiator is stopped."""
         raw = make_raw()
         frames = io.BytesIO()
@@ -293,7 +293,7 @@ class TestStreams:
         assert EndpointEvent(*event).kind == EventKind.ARRIVED
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
 
-    def test_a_batch_that_comes_again_is_known_until_its_slot_is_another_s(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_retransmitted_batch_is_recognized_until_its_slot_is_reused(self, side: Side, make_raw: MakeRaw) -> None:
         """The ACK was lost on a stream that was slow to fail, while other streams carried thousands of batches."""
         raw = make_raw()
         begin = INSIDE[0]
@@ -305,7 +305,7 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         assert [event for event in side.look() if event.kind == EventKind.ARRIVED] == arrived
 
-    def test_reads_that_nobody_takes(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_unconsumed_read_replies_are_bounded(self, side: Side, make_raw: MakeRaw) -> None:
         """The reply queue is bounded: the target stops reading this peer's commands and keeps serving others."""
         raw = make_raw()
         honest = make_raw()
@@ -321,7 +321,7 @@ class TestStreams:
         assert sent < 256 << 20, "the target kept reading commands although its replies were not consumed"
 
     @pytest.mark.parametrize("seed", range(30))
-    def test_random_bytes(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
+    def test_random_bytes_end_only_their_own_link(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
         raw = make_raw()
         honest = make_raw()
         before = outside(side)
@@ -364,7 +364,7 @@ def _nonsense(rng: random.Random, region: int) -> bytes:
 @pytest.mark.parametrize("path", ["shm"])
 class TestRings:
     @pytest.mark.parametrize("head", [1, 4, 12, 72 + 4, (1 << 20) + 8, 1 << 63, (1 << 64) - 8])
-    def test_a_head_that_cannot_be(self, side: Side, make_raw: MakeRaw, head: int) -> None:
+    def test_invalid_ring_head_ends_only_its_link(self, side: Side, make_raw: MakeRaw, head: int) -> None:
         raw = make_raw()
         honest = make_raw()
         raw.poke(command(WRITE, first=72, op=1, slices=1, window=1, epoch=EPOCH))
@@ -373,7 +373,7 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("size", [0, 4, 7, 9, 71, 73, 80, 1 << 20, 1 << 31, (1 << 32) - 8])
-    def test_an_entry_of_a_size_that_cannot_be(self, side: Side, make_raw: MakeRaw, size: int) -> None:
+    def test_invalid_entry_size_ends_only_its_link(self, side: Side, make_raw: MakeRaw, size: int) -> None:
         raw = make_raw()
         honest = make_raw()
         raw.say(command(WRITE, first=size, op=1, slices=1, window=1, epoch=EPOCH, count=1, nbytes=8))
@@ -381,12 +381,12 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("kind", [PAD, READ, 0, 77])
-    def test_an_entry_that_has_no_place_there(self, side: Side, make_raw: MakeRaw, kind: int) -> None:
+    def test_invalid_entry_kind_ends_the_link(self, side: Side, make_raw: MakeRaw, kind: int) -> None:
         raw = make_raw()
         raw.say(command(kind, first=72, op=1, slices=1))
         ended(side, raw)
 
-    def test_a_region_that_was_not_passed(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_write_from_an_unshared_region_changes_nothing(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         honest = make_raw()
         before = side.memory.copy()
@@ -396,7 +396,7 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("offset", [(1 << 20) - 7, 1 << 20, 1 << 63, (1 << 64) - 8])
-    def test_a_source_outside_what_was_passed(self, side: Side, make_raw: MakeRaw, offset: int) -> None:
+    def test_write_from_outside_a_shared_region_changes_nothing(self, side: Side, make_raw: MakeRaw, offset: int) -> None:
         raw = make_raw()
         honest = make_raw()
         before = side.memory.copy()
@@ -406,7 +406,7 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("tail", [1, 5000, 1 << 63, (1 << 64) - 1])
-    def test_answers_taken_that_were_not_given(self, side: Side, make_raw: MakeRaw, tail: int) -> None:
+    def test_invalid_completion_tail_harms_no_other_link(self, side: Side, make_raw: MakeRaw, tail: int) -> None:
         raw = make_raw()
         honest = make_raw()
         struct.pack_into("<Q", raw.ring, 320, tail)
@@ -417,7 +417,7 @@ class TestRings:
         assert outside(side) == before
         still_works(side, honest)
 
-    def test_more_commands_than_answers_are_taken(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_initiator_that_consumes_no_replies_harms_no_other_link(self, side: Side, make_raw: MakeRaw) -> None:
         """An initiator that consumes no replies is stalled or disconnected, without affecting other peers."""
         raw = make_raw()
         honest = make_raw()
@@ -427,7 +427,7 @@ class TestRings:
                 until(lambda: struct.unpack_from("<Q", raw.ring, 128)[0] == raw.head or bool(side.look()), "they are taken")
         still_works(side, honest)
 
-    def test_a_source_that_changes_its_size(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_unsealed_source_file_is_refused(self, side: Side, make_raw: MakeRaw) -> None:
         """An unsealed file is either rejected or safe to truncate."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
@@ -438,7 +438,7 @@ class TestRings:
         for each in (fd, *ring):
             os.close(each)
 
-    def test_a_descriptor_that_is_no_ring(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_descriptor_that_is_not_a_ring_is_refused(self, side: Side, make_raw: MakeRaw) -> None:
         honest = make_raw()
         near, far = socket.socketpair()
         ring, sq, cq = side.module.create_ring()
@@ -452,7 +452,7 @@ class TestRings:
             os.close(each)
         still_works(side, honest)
 
-    def test_abandoned(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_abandoned_batch_never_arrives(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         honest = make_raw()
         still_works(side, raw)
@@ -464,7 +464,7 @@ class TestRings:
         assert side.wait(EventKind.PEER_LOST, link=raw.served).window == 1
         still_works(side, honest)
 
-    def test_cancelled(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_cancellation_applies_only_to_its_own_batch(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         struct.pack_into("<Q", raw.ring, 512 + 8 * 2, 2)
         raw.write(1, [(0, INSIDE[0], 8)])
@@ -475,7 +475,7 @@ class TestRings:
         assert sum(event.kind == EventKind.ARRIVED for event in side.seen) == 2
 
     @pytest.mark.parametrize("seed", range(30))
-    def test_random_entries(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
+    def test_random_ring_entries_end_only_their_own_link(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
         raw = make_raw()
         honest = make_raw()
         before = outside(side)
@@ -551,7 +551,7 @@ class TestTargets:
         ids=["kind", "status", "op", "slice", "magic", "bytes", "data for a write"],
     )
     @pytest.mark.parametrize("path", ["tcp"])
-    def test_a_stream_of_nonsense(self, victim: tuple[Pair, socket.socket, int], reply: tuple[int, ...]) -> None:
+    def test_invalid_replies_end_the_link(self, victim: tuple[Pair, socket.socket, int], reply: tuple[int, ...]) -> None:
         pair, sock, _ = victim
         fill(pair.initiator.memory, 1)
         before = pair.initiator.memory.copy()
@@ -562,7 +562,7 @@ class TestTargets:
 
     @pytest.mark.parametrize("nbytes", [0, 8191, 8193, 1 << 40])
     @pytest.mark.parametrize("path", ["tcp"])
-    def test_data_of_another_length(self, victim: tuple[Pair, socket.socket, int], nbytes: int) -> None:
+    def test_read_reply_of_the_wrong_length_ends_the_link(self, victim: tuple[Pair, socket.socket, int], nbytes: int) -> None:
         pair, sock, _ = victim
         fill(pair.initiator.memory, 1)
         before = pair.initiator.memory.copy()
@@ -575,7 +575,7 @@ class TestTargets:
         ("at", "value"), [(256, 5000), (256, 1 << 63), (256, (1 << 64) - 1), (128, 1 << 40), (128, (1 << 64) - 72)]
     )
     @pytest.mark.parametrize("path", ["shm"])
-    def test_positions_that_cannot_be(self, victim: tuple[Pair, socket.socket, int], at: int, value: int) -> None:
+    def test_invalid_ring_positions_fail_the_batch(self, victim: tuple[Pair, socket.socket, int], at: int, value: int) -> None:
         pair, _, ring = victim
         fill(pair.initiator.memory, 1)
         before = pair.initiator.memory.copy()
@@ -587,7 +587,7 @@ class TestTargets:
 
     @pytest.mark.parametrize("path", ["shm"])
     @pytest.mark.parametrize("op", [0, 2, 1 << 63])
-    def test_answers_to_what_was_not_asked(self, victim: tuple[Pair, socket.socket, int], op: int) -> None:
+    def test_unsolicited_replies_fail_the_batch(self, victim: tuple[Pair, socket.socket, int], op: int) -> None:
         pair, _, ring = victim
         assert pair.submit(Verb.WRITE, [0], [0], [512 << 10], seconds=2) is Status.OK
         os.pwrite(ring, ANSWER.pack(MAGIC, ACK, 0, 0, op, 0, 0, 0), 4096 + (1 << 20))
@@ -595,7 +595,9 @@ class TestTargets:
         assert pair.wait(1)[0] in (Status.MALFORMED, Status.PEER_LOST, Status.DEADLINE)
 
     @pytest.mark.parametrize("path", ["shm"])
-    def test_a_target_that_cuts_its_file(self, victim: tuple[Pair, socket.socket, int], side: Side) -> None:
+    def test_truncated_target_file_fails_the_read_without_a_crash(
+        self, victim: tuple[Pair, socket.socket, int], side: Side
+    ) -> None:
         """File regions are read with system calls, so truncation causes SOURCE_LOST instead of SIGBUS."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
@@ -618,7 +620,7 @@ class TestTargets:
 
 
 @pytest.mark.parametrize("path", ["shm"])
-def test_memory_of_a_process(side: Side, path: str) -> None:
+def test_private_memory_is_read_with_process_vm_readv(side: Side, path: str) -> None:
     """Without a shared file, reads use ``process_vm_readv``. Here the process reads from itself."""
     theirs = np.random.default_rng(2).integers(0, 256, SIZE, dtype=np.uint8)
     memories = [(2, -1, os.getpid(), theirs.ctypes.data, SIZE, True)]

@@ -60,13 +60,13 @@ def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
 
 
 @pytest.mark.extended
-def test_ten_thousand_batches(make_pair: MakePair) -> None:
+def test_ten_thousand_batches_leak_nothing(make_pair: MakePair) -> None:
     pair = make_pair()
     pair.target.open(1)
     stays_flat(lambda number: one_batch(pair, number), 10_000, 5_000)  # The target remembers 4,096 batches.
 
 
-def test_refused_and_cancelled_ones(make_pair: MakePair) -> None:
+def test_refused_and_cancelled_batches_leak_nothing(make_pair: MakePair) -> None:
     pair = make_pair()
     pair.target.open(1, (0, 1000))
 
@@ -82,7 +82,7 @@ def test_refused_and_cancelled_ones(make_pair: MakePair) -> None:
     stays_flat(step, 1000, 1000)
 
 
-def test_windows(make_pair: MakePair) -> None:
+def test_closed_windows_leak_nothing(make_pair: MakePair) -> None:
     """A link eventually forgets the closed windows that it wrote to."""
     pair = make_pair()
 
@@ -98,7 +98,7 @@ def test_windows(make_pair: MakePair) -> None:
     stays_flat(step, 2000, 1000)
 
 
-def test_hundreds_of_links(make_pair: MakePair) -> None:
+def test_hundreds_of_links_leak_nothing(make_pair: MakePair) -> None:
     """The target reports the end of every link, and drops half of them itself."""
     pair = make_pair(connect=False)
     pair.target.open(1)
@@ -120,7 +120,7 @@ def test_hundreds_of_links(make_pair: MakePair) -> None:
     stays_flat(step, 300, 50)
 
 
-def test_endpoints(make_pair: MakePair) -> None:
+def test_closed_endpoints_leak_nothing(make_pair: MakePair) -> None:
     pair = make_pair(connect=False)
 
     def step(number: int) -> None:
@@ -132,7 +132,7 @@ def test_endpoints(make_pair: MakePair) -> None:
     stays_flat(step, 300, 50)
 
 
-def test_an_idle_pair_uses_no_processor(make_pair: MakePair) -> None:
+def test_an_idle_pair_uses_no_cpu(make_pair: MakePair) -> None:
     """An idle pair neither spins nor polls frequently: it uses at most 0.5% of a CPU over one second."""
     pair = make_pair()
     pair.target.open(1)

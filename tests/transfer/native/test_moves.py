@@ -49,18 +49,18 @@ def check(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -
 
 @pytest.mark.parametrize("verb", Verb)
 class TestMoves:
-    def test_all_of_a_region(self, filled: Pair, verb: Verb) -> None:
+    def test_whole_region_is_transferred(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words(0), words(0), words(1 << 20))
 
-    def test_scattered_pages(self, filled: Pair, verb: Verb) -> None:
+    def test_scattered_pages_are_transferred(self, filled: Pair, verb: Verb) -> None:
         rng = np.random.default_rng(3)
         local, remote = (rng.permutation(256)[:200].astype(np.uint64) * np.uint64(4096) for _ in range(2))
         check(filled, verb, local, remote, np.full(200, 4096, dtype=np.uint64))
 
-    def test_one_byte(self, filled: Pair, verb: Verb) -> None:
+    def test_single_byte_is_transferred(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words((1 << 20) - 1), words(77), words(1))
 
-    def test_unaligned_of_many_lengths(self, filled: Pair, verb: Verb) -> None:
+    def test_unaligned_extents_of_many_lengths_are_transferred(self, filled: Pair, verb: Verb) -> None:
         lengths = words(1, 3, 7, 63, 64, 65, 1023, 4097, 65537, 100001)
         places = np.cumsum(lengths + words(*[13] * 10)) - lengths
         check(filled, verb, places + words(5), places, lengths)
@@ -68,17 +68,17 @@ class TestMoves:
     def test_zero_length_extents_move_nothing(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words(0, 9, 1 << 20, 20), words(5, 5, 1 << 20, 0), words(0, 4, 0, 0))
 
-    def test_an_empty_batch_is_over_at_once(self, filled: Pair, verb: Verb) -> None:
+    def test_an_empty_batch_completes_at_once(self, filled: Pair, verb: Verb) -> None:
         assert filled.submit(verb, [], [], []) is Status.OK
         assert filled.wait(filled.last_batch) == [Status.OK]
         assert filled.submit(verb, [3], [4], [0]) is Status.OK
         assert filled.wait(filled.last_batch) == [Status.OK]
         assert filled.results[filled.last_batch][1] == 0
 
-    def test_extents_that_touch(self, filled: Pair, verb: Verb) -> None:
+    def test_adjacent_extents_are_transferred(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
-    def test_extents_are_taken_once_from_each_step(self, filled: Pair, verb: Verb) -> None:
+    def test_extents_are_repeated_at_each_step_offset(self, filled: Pair, verb: Verb) -> None:
         near = [100, 5000, 70_000]
         far = [40_000, 0, 90_000]
         rows = [(n + 10, f + 900, 300) for n, f in zip(near, far, strict=True)] + [
@@ -91,7 +91,7 @@ class TestMoves:
         np.testing.assert_array_equal(filled.initiator.memory, ours)
         np.testing.assert_array_equal(filled.target.memory, theirs)
 
-    def test_int64_is_taken(self, filled: Pair, verb: Verb) -> None:
+    def test_int64_arrays_are_accepted(self, filled: Pair, verb: Verb) -> None:
         numbers = [np.array([n], dtype=np.int64) for n in (1, 2, 3)]
         status = filled.link.submit(1, int(verb), 0, 1, EPOCH, TAG, 0, 0, *numbers, float("inf"))
         assert status == Status.OK
@@ -100,7 +100,7 @@ class TestMoves:
 
     @given(data=st.data())
     @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
-    def test_random_extents(self, filled: Pair, verb: Verb, data: st.DataObject) -> None:
+    def test_random_extents_are_transferred(self, filled: Pair, verb: Verb, data: st.DataObject) -> None:
         """Destinations are disjoint and shuffled; sources are arbitrary."""
         size = 1 << 20
         count = data.draw(st.integers(1, 60))
@@ -115,7 +115,7 @@ class TestMoves:
 
 
 @pytest.mark.parametrize("verb", Verb)
-def test_an_extent_of_many_slices(make_pair: MakePair, verb: Verb) -> None:
+def test_extent_of_many_slices_is_transferred(make_pair: MakePair, verb: Verb) -> None:
     pair = make_pair(5 << 20)
     fill(pair.initiator.memory, 1)
     fill(pair.target.memory, 2)
@@ -124,7 +124,7 @@ def test_an_extent_of_many_slices(make_pair: MakePair, verb: Verb) -> None:
 
 
 @pytest.mark.parametrize("verb", Verb)
-def test_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Verb) -> None:
+def test_idle_link_accepts_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Verb) -> None:
     """An idle link accepts a batch that exceeds the usual limit on in-flight extents."""
     count = (1 << 20) + 1
     pair = make_pair(count * 16)
@@ -139,7 +139,7 @@ def test_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Ver
     assert pair.results[pair.last_batch][1] == 8 * count
 
 
-def test_two_links_of_one_endpoint(make_pair: MakePair) -> None:
+def test_two_links_of_one_endpoint_are_independent(make_pair: MakePair) -> None:
     pair = make_pair()
     first = pair.link
     served = pair.served
@@ -165,7 +165,7 @@ def test_two_links_of_one_endpoint(make_pair: MakePair) -> None:
     assert pair.move(Verb.WRITE, [0], [1000], [10], window=2) is Status.OK
 
 
-def test_both_ways_at_once(make_pair: MakePair) -> None:
+def test_both_directions_transfer_at_once(make_pair: MakePair) -> None:
     """The target of one link is the initiator of another."""
     there = make_pair()
     back = Pair(there.path, there.target, there.initiator)
@@ -185,7 +185,7 @@ def test_both_ways_at_once(make_pair: MakePair) -> None:
     np.testing.assert_array_equal(there.initiator.memory[1 << 19 :], theirs[: 1 << 19])
 
 
-def test_notes_come_in_order_and_after_what_had_completed(filled: Pair) -> None:
+def test_notes_arrive_in_order_and_after_completed_batches(filled: Pair) -> None:
     for number in range(40):
         assert filled.move(Verb.WRITE, [number], [number], [1], tag=bytes([number] * 16)) is Status.OK
         assert filled.link.note(b"after %d" % number) == Status.OK
@@ -198,7 +198,7 @@ def test_notes_come_in_order_and_after_what_had_completed(filled: Pair) -> None:
     filled.target.wait(EventKind.NOTE, data=bytes(64 << 10))
 
 
-def test_the_order_of_notes_and_arrivals(filled: Pair) -> None:
+def test_note_never_overtakes_an_earlier_arrival(filled: Pair) -> None:
     order: list[EndpointEvent] = []
     for number in range(40):
         assert filled.move(Verb.WRITE, [number], [number], [1]) is Status.OK

@@ -30,26 +30,26 @@ class TestSubmit:
         [(SIZE - 9, 10), (SIZE, 1), (SIZE + 1, 1), (0, SIZE + 1), ((1 << 64) - 1, 2), ((1 << 64) - 5, 5), (5, (1 << 64) - 5)],
     )
     @pytest.mark.parametrize("verb", Verb)
-    def test_local_out_of_range(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
+    def test_local_extent_out_of_range_is_refused(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [0, offset], [0, 16], [8, length]) is Status.OUT_OF_RANGE
         self.still_works(pair)
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_neighbours_whose_lengths_add_up_past_all_numbers(self, pair: Pair, verb: Verb) -> None:
+    def test_adjacent_extents_whose_lengths_overflow_are_refused(self, pair: Pair, verb: Verb) -> None:
         """The extents are adjacent, and their lengths add up to 10 modulo 2**64."""
         pair.target.open(1)
         assert pair.submit(verb, [100, 50], [100, 50], [(1 << 64) - 50, 60]) is Status.OUT_OF_RANGE
         self.still_works(pair)
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_unregistered_local_region(self, pair: Pair, verb: Verb) -> None:
+    def test_unregistered_local_region_is_refused(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [0], [0], [8], local_region=1) is Status.NOT_REGISTERED
         self.still_works(pair)
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_overlapping_destination(self, pair: Pair, verb: Verb) -> None:
+    def test_overlapping_destinations_are_refused(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         apart = [0, 100, 200]
         close = [0, 9, 1000]
@@ -65,14 +65,14 @@ class TestSubmit:
         assert pair.move(Verb.WRITE, [0, 3], [0, 100], [50, 50]) is Status.OK
         np.testing.assert_array_equal(pair.target.memory[100:150], pair.initiator.memory[3:53])
 
-    def test_a_number_under_way(self, make_pair: MakePair) -> None:
+    def test_batch_id_in_flight_is_refused(self, make_pair: MakePair) -> None:
         pair = make_pair(serve=False)
         assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.OK
         with pytest.raises(ValueError, match="already in flight"):
             pair.submit(Verb.WRITE, [0], [0], [8], batch=1)
 
     @pytest.mark.parametrize("wrong", [{"batch": 0}, {"tag": bytes(15)}, {"traffic": 3}])
-    def test_arguments_that_no_batch_has(self, pair: Pair, wrong: dict[str, Any]) -> None:
+    def test_invalid_arguments_are_refused(self, pair: Pair, wrong: dict[str, Any]) -> None:
         with pytest.raises(ValueError, match=r"."):
             pair.submit(Verb.WRITE, [0], [0], [8], **wrong)
         with pytest.raises(ValueError, match=r"."):
@@ -120,37 +120,37 @@ class TestTarget:
 
     @pytest.mark.parametrize(("offset", "length"), [(SIZE - 9, 10), (SIZE, 1), (1 << 63, 8), ((1 << 64) - 9, 8)])
     @pytest.mark.parametrize("verb", Verb)
-    def test_remote_out_of_range(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
+    def test_remote_extent_out_of_range_is_refused(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
         pair.target.open(1)
         self.refused(pair, OUTSIDE, verb, [0, 16], [0, offset], [8, length])
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_unregistered_remote_region(self, pair: Pair, verb: Verb) -> None:
+    def test_unregistered_remote_region_is_refused(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.NOT_REGISTERED}, verb, [0], [0], [8], remote_region=5)
 
-    def test_another_region_than_the_windows(self, pair: Pair) -> None:
+    def test_write_to_a_region_other_than_that_of_the_window_is_refused(self, pair: Pair) -> None:
         other = np.zeros(SIZE, dtype=np.uint8)
         region = pair.target.endpoint.register(other)
         pair.target.open(1)
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0], [0], [8], remote_region=region)
         assert not other.any()
 
-    def test_unknown_window(self, pair: Pair) -> None:
+    def test_unknown_window_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], window=2)
 
     @pytest.mark.parametrize("epoch", [EPOCH - 1, EPOCH + 1, 0])
-    def test_wrong_epoch(self, pair: Pair, epoch: int) -> None:
+    def test_wrong_epoch_is_refused(self, pair: Pair, epoch: int) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], epoch=epoch)
 
-    def test_closed_window(self, pair: Pair) -> None:
+    def test_closed_window_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8])
 
-    def test_a_closed_window_opened_again_with_another_epoch(self, pair: Pair) -> None:
+    def test_reopened_window_accepts_only_its_new_epoch(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
         pair.target.open(1, epoch=EPOCH + 1)
@@ -173,13 +173,13 @@ class TestTarget:
         ],
         ids=str,
     )
-    def test_outside_the_window_by_a_byte(self, pair: Pair, extents: list[tuple[int, int]]) -> None:
+    def test_write_one_byte_outside_the_window_is_refused_whole(self, pair: Pair, extents: list[tuple[int, int]]) -> None:
         """The part inside the window is not written either, because a slice is validated before any of it is copied."""
         pair.target.open(1, (1000, 1000), (3000, 1000))
         offsets, lengths = (list(column) for column in zip(*extents, strict=True))
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0] * len(offsets), offsets, lengths)
 
-    def test_outside_a_window_of_pages(self, pair: Pair) -> None:
+    def test_write_between_the_pages_of_a_window_is_refused(self, pair: Pair) -> None:
         """The window covers every other 4 KiB page, which the core stores as a bitmap instead of a sorted list."""
         pair.target.open(1, *((page * 4096, 4096) for page in range(0, 64, 2)))
         fill(pair.initiator.memory, 1)
@@ -191,13 +191,13 @@ class TestTarget:
             assert pair.move(Verb.WRITE, [0], [offset], [2]) is Status.OUTSIDE_WINDOW
             np.testing.assert_array_equal(pair.target.memory, before)
 
-    def test_extents_that_touch_make_one_window(self, pair: Pair) -> None:
+    def test_adjacent_extents_merge_into_one_window(self, pair: Pair) -> None:
         pair.target.open(1, (2000, 1000), (1000, 1000), (1500, 700))
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0], [1000], [2000]) is Status.OK
         np.testing.assert_array_equal(pair.target.memory[1000:3000], pair.initiator.memory[:2000])
 
-    def test_only_slices_inside_are_written_of_a_large_batch(self, make_pair: MakePair) -> None:
+    def test_large_batch_writes_nothing_outside_its_window(self, make_pair: MakePair) -> None:
         """The batch fails, no arrival is reported, and nothing outside the window is written."""
         pair = make_pair(8 << 20)
         half = 4 << 20
@@ -208,7 +208,7 @@ class TestTarget:
         assert pair.move(Verb.WRITE, [0], [0], [half]) is Status.OK
         assert pair.target.wait(EventKind.ARRIVED).nbytes == half
 
-    def test_a_region_that_is_not_for_reading(self, pair: Pair) -> None:
+    def test_region_without_read_access_cannot_be_read(self, pair: Pair) -> None:
         secret = np.full(SIZE, 7, dtype=np.uint8)
         region = pair.target.endpoint.register(secret, remote_read=False)
         if pair.path == "shm":  # The initiator learns this from the handshake.
@@ -232,7 +232,7 @@ def connect_with(pair: Pair, memories: list[Any]) -> Any:
 
 
 class TestBounds:
-    def test_busy_is_a_value_and_later_there_is_room(self, make_pair: MakePair) -> None:
+    def test_full_queue_returns_busy_and_later_has_room(self, make_pair: MakePair) -> None:
         """A link queues up to 1024 batches. None completes, because the target is not serving yet."""
         pair = make_pair(serve=False)
         pair.target.open(1)
@@ -246,7 +246,7 @@ class TestBounds:
         np.testing.assert_array_equal(pair.initiator.memory[: 1 << 16], pair.target.memory[: 1 << 16])
         assert pair.move(Verb.WRITE, [0], [0], [64]) is Status.OK
 
-    def test_extents_are_bounded_too(self, make_pair: MakePair) -> None:
+    def test_extents_in_flight_are_bounded(self, make_pair: MakePair) -> None:
         pair = make_pair(2 << 20, serve=False)
         pair.target.open(1)
         places = np.arange(600_000, dtype=np.uint64) * np.uint64(2)
@@ -260,7 +260,7 @@ class TestBounds:
 
 
 class TestWindows:
-    def test_what_is_no_window(self, side: Side) -> None:
+    def test_invalid_window_is_refused(self, side: Side) -> None:
         endpoint = side.endpoint
         for extents in ([(SIZE, 1)], [(0, SIZE + 1)], [(0, 10), ((1 << 64) - 1, 2)]):
             with pytest.raises(ValueError, match=r"."):
@@ -296,7 +296,7 @@ class TestWindows:
         assert held_bytes() - before < 4 << 20
         endpoint.close()
 
-    def test_many_windows(self, side: Side) -> None:
+    def test_thousands_of_windows_can_be_open(self, side: Side) -> None:
         for window in range(1, 2001):
             side.open(window, (window * 100, 100))
         for window in range(1, 2001):
@@ -304,7 +304,7 @@ class TestWindows:
 
 
 class TestDeregister:
-    def test_it_lets_the_memory_go(self, module: Any) -> None:
+    def test_deregistering_releases_the_memory(self, module: Any) -> None:
         endpoint = module.Endpoint(0)
         memory = np.zeros(SIZE, dtype=np.uint8)
         gone = weakref.ref(memory)
@@ -320,7 +320,7 @@ class TestDeregister:
         assert endpoint.register(np.zeros(1, dtype=np.uint8)) != region, "region IDs must not be reused"
         endpoint.close()
 
-    def test_local_region_in_flight(self, make_pair: MakePair) -> None:
+    def test_deregistering_waits_for_a_batch_in_flight(self, make_pair: MakePair) -> None:
         """Deregistration waits for the pending batch and rejects new ones. The region is not written afterwards."""
         pair = make_pair(serve=False)
         pair.target.open(1)
@@ -331,7 +331,7 @@ class TestDeregister:
         assert pair.wait(1) == [Status.OK]
         assert pair.initiator.endpoint.deregister(pair.initiator.region, PATIENCE) is True
 
-    def test_local_region_in_flight_given_up(self, make_pair: MakePair) -> None:
+    def test_deregistering_succeeds_once_the_batch_in_flight_is_cancelled(self, make_pair: MakePair) -> None:
         pair = make_pair(serve=False)
         if pair.path == "shm":
             pytest.skip("a read of shared memory is over when it is polled")
@@ -350,7 +350,7 @@ class TestDeregister:
         assert (pair.initiator.memory == 0x55).all()
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_the_target_gives_its_region_up(self, pair: Pair, verb: Verb) -> None:
+    def test_region_that_the_target_has_deregistered_is_refused(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         assert pair.move(verb, [0], [0], [SIZE]) is Status.OK
         assert pair.target.endpoint.deregister(pair.target.region, PATIENCE) is True
@@ -360,7 +360,7 @@ class TestDeregister:
         np.testing.assert_array_equal(pair.target.memory, theirs)
         assert (pair.initiator.memory == 3).all()
 
-    def test_the_target_gives_its_region_up_while_it_is_written(self, make_pair: MakePair) -> None:
+    def test_region_deregistered_during_a_write_is_not_written_afterwards(self, make_pair: MakePair) -> None:
         pair = make_pair(32 << 20)
         pair.target.open(1)
         pair.initiator.memory[:] = 1

@@ -87,7 +87,7 @@ def test_a_frame_may_come_in_single_bytes(pair: Pair) -> None:
     assert frame.grant == 5
 
 
-def test_what_does_not_come_in_time_is_given_up(pair: Pair) -> None:
+def test_receive_fails_at_its_timeout(pair: Pair) -> None:
     pair[0].send(b"abc")
     with pytest.raises(TimeoutError):
         receive_into(pair[1], [memoryview(bytearray(4))], 0.05)
@@ -99,7 +99,7 @@ def test_what_does_not_come_in_time_is_given_up(pair: Pair) -> None:
         read_frame_with_descriptors(pair[1], 0.05, 1)
 
 
-def test_drops_of_bytes_do_not_extend_the_time(pair: Pair) -> None:
+def test_trickling_bytes_do_not_extend_the_timeout(pair: Pair) -> None:
     stop = threading.Event()
 
     def drip() -> None:
@@ -114,7 +114,7 @@ def test_drops_of_bytes_do_not_extend_the_time(pair: Pair) -> None:
     sender.join()
 
 
-def test_a_close_is_told_from_a_close_within_a_frame(pair: Pair) -> None:
+def test_clean_close_differs_from_a_close_within_a_frame(pair: Pair) -> None:
     pair[0].sendall(FAIL + FAIL[:-1])
     pair[0].close()
     assert isinstance(read_frame(pair[1]), Fail)
@@ -133,7 +133,7 @@ def test_discarded_bytes_are_those_before_the_next_frame(pair: Pair) -> None:
     assert frame.grant == 5
 
 
-def test_hanging_up_wakes_who_waits(pair: Pair) -> None:
+def test_closing_wakes_a_blocked_reader(pair: Pair) -> None:
     results = []
     waiting = threading.Thread(target=lambda: results.append(read_frame(pair[1])))
     waiting.start()
@@ -162,7 +162,7 @@ def test_descriptors_come_with_a_frame_in_their_order() -> None:
 
 
 @pytest.mark.parametrize(("data", "count"), [(b"not a frame at all", 1), (FAIL, 3)])
-def test_no_descriptor_stays_of_what_is_refused(data: bytes, count: int) -> None:
+def test_refused_frame_leaks_no_descriptor(data: bytes, count: int) -> None:
     one, other = socket.socketpair()
     with one, other:
         before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
@@ -175,11 +175,11 @@ def test_no_descriptor_stays_of_what_is_refused(data: bytes, count: int) -> None
 @pytest.mark.parametrize(
     ("text", "parsed"), [("127.0.0.1:80", ("127.0.0.1", 80)), ("[::1]:0", ("::1", 0)), ("localhost:65535", ("localhost", 65535))]
 )
-def test_host_and_port(text: str, parsed: tuple[str, int]) -> None:
+def test_host_and_port_are_parsed(text: str, parsed: tuple[str, int]) -> None:
     assert parse_host_port(text) == parsed
 
 
 @pytest.mark.parametrize("text", ["", "host", ":80", "host:", "host:x", "host:65536", "host:-1"])
-def test_what_is_no_host_and_port(text: str) -> None:
+def test_invalid_host_and_port_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="HOST:PORT"):
         parse_host_port(text)

@@ -112,7 +112,7 @@ def same_error(read_back: KvferryError | None, sent: KvferryError | None) -> boo
 
 
 @given(frames)
-def test_a_frame_comes_back_as_it_was(frame: Frame) -> None:
+def test_frames_round_trip(frame: Frame) -> None:
     found = read(encode(frame))
     assert type(found) is type(frame)
     for field in fields(frame):
@@ -125,7 +125,7 @@ def test_a_frame_comes_back_as_it_was(frame: Frame) -> None:
 
 
 @given(st.binary(min_size=HEAD_BYTES, max_size=HEAD_BYTES))
-def test_random_bytes_are_no_head(head: bytes) -> None:
+def test_random_bytes_are_not_a_valid_header(head: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_head(head)
 
@@ -152,7 +152,7 @@ def test_damaged_frames_are_a_frame_or_a_protocol_error(frame: Frame, data: st.D
 
 
 @pytest.mark.parametrize("number", range(1, 6))
-def test_a_body_has_a_largest_size(number: int) -> None:
+def test_body_size_is_bounded(number: int) -> None:
     magic = encode(FAIL)[:6]
     with pytest.raises(ProtocolError, match="too large"):
         decode_head(struct.pack("<6sHI", magic, number, 2**32 - 1))
@@ -165,7 +165,7 @@ def test_another_version_is_named() -> None:
         decode_head(head)
 
 
-def test_a_frame_too_large_is_not_made() -> None:
+def test_oversized_frame_is_not_encoded() -> None:
     regions = (RegionInfo(2**62, RegionKind.MEMFD, 2**61, True),) * 2000
     with pytest.raises(ProtocolError, match="WELCOME"):
         encode(Welcome(IDENTITY, regions))
@@ -224,7 +224,7 @@ QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").exploded, 0, 1024, 16)
     ],
     ids=str,
 )
-def test_a_greeting_of_nonsense_is_refused(change: dict[str, object]) -> None:
+def test_invalid_handshake_is_refused(change: dict[str, object]) -> None:
     data = encode(Hello(IDENTITY, Path.RDMA, "0" * 16, 0, (), QUEUE))
     raw = json.loads(data[HEAD_BYTES:])
     for name, value in change.items():
@@ -233,7 +233,7 @@ def test_a_greeting_of_nonsense_is_refused(change: dict[str, object]) -> None:
         decode(decode_head(data[:HEAD_BYTES])[0], json.dumps(raw).encode())
 
 
-def test_a_greeting_of_an_earlier_version_promises_no_checksums() -> None:
+def test_handshake_of_an_earlier_version_has_no_checksum_support() -> None:
     data = encode(Hello(IDENTITY, Path.TCP, "0" * 16, 0, ()))
     raw = json.loads(data[HEAD_BYTES:])
     assert raw.pop("checksums") is True
@@ -246,6 +246,6 @@ def test_nesting_too_deep_is_refused() -> None:
         decode(1, b"[" * 60_000)
 
 
-def test_an_identity_is_not_changed_by_crossing() -> None:
+def test_identity_round_trips() -> None:
     found = read(encode(Welcome(replace(IDENTITY), ())))
     assert found == Welcome(IDENTITY, ())

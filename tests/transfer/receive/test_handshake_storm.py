@@ -89,7 +89,7 @@ def most_at_once(times: Iterator[float]) -> int:
     return max(Counter(int(time * 10) for time in times).values(), default=0)
 
 
-def test_each_pair_gets_one_link_and_nobody_waits_for_another_pair_s() -> None:
+def test_each_pair_gets_one_link_and_no_pair_waits_for_another() -> None:
     with closing(Network(Barrier(len(PAIRS)))) as network, ThreadPoolExecutor(2 * len(PAIRS)) as requests:
         begun = [requests.submit(network.open, pair, number) for number in (1, 2) for pair in PAIRS]
         for each in begun:
@@ -97,7 +97,7 @@ def test_each_pair_gets_one_link_and_nobody_waits_for_another_pair_s() -> None:
         assert Counter(pair for _, pair in network.dials) == Counter(PAIRS)
 
 
-def test_nodes_that_lost_each_other_do_not_dial_all_at_once_and_soon_find_each_other_again() -> None:
+def test_disconnected_nodes_reconnect_promptly_but_not_all_at_once() -> None:
     with closing(Network()) as network:
         assert all(network.reached(pair) for pair in PAIRS)
         network.set_up(up=False)
@@ -113,7 +113,7 @@ def test_nodes_that_lost_each_other_do_not_dial_all_at_once_and_soon_find_each_o
         assert most_at_once(time for time, _ in network.dials if time >= 2.0) <= FEW
 
 
-def test_streams_that_broke_together_are_not_made_anew_together() -> None:
+def test_streams_that_broke_together_do_not_reconnect_together() -> None:
     def dials(chance: Random) -> list[float]:
         return list(accumulate(redial_pause(attempt, chance) for attempt in range(1, 20)))
 

@@ -61,7 +61,7 @@ def target(tmp_path: FilePath) -> Iterator[Target]:
     ],
     ids=["http", "version", "type", "length", "json", "nesting", "no hello"],
 )
-def test_what_is_no_greeting_is_refused(target: Target, path: Path, data: bytes) -> None:
+def test_invalid_handshake_is_refused(target: Target, path: Path, data: bytes) -> None:
     with Writer(target, path) as writer:
         writer.sock.sendall(data)
         assert isinstance(refused(writer), VersionMismatchError if b"KVFY99" in data else ProtocolError)
@@ -86,7 +86,7 @@ def test_random_bytes_harm_nothing(target: Target, path: Path, greets: bool) -> 
     works(target, path)
 
 
-def test_a_greeting_must_fit_its_socket(target: Target) -> None:
+def test_handshake_must_match_the_kind_of_its_socket(target: Target) -> None:
     with Writer(target, Path.SHM) as writer:
         writer.say(fds=[])
         assert "0 descriptors" in refused(writer).why
@@ -130,7 +130,7 @@ def test_a_rank_that_holds_another_part_of_the_model_is_refused(
 
 
 @PATHS
-def test_a_peer_without_checksums_is_refused_where_all_pages_are_compared(tmp_path: FilePath, path: Path) -> None:
+def test_peer_without_checksums_is_refused_under_full_verification(tmp_path: FilePath, path: Path) -> None:
     with closing(Target.make(tmp_path, verify=Verify.FULL)) as target:
         with Writer(target, path) as writer:
             writer.say(writer.hello(checksums=False))
@@ -140,7 +140,7 @@ def test_a_peer_without_checksums_is_refused_where_all_pages_are_compared(tmp_pa
 
 
 @PATHS
-def test_where_some_pages_are_compared_a_peer_without_checksums_is_named_in_the_log(
+def test_peer_without_checksums_is_logged_under_sampled_verification(
     tmp_path: FilePath, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with closing(Target.make(tmp_path, verify=Verify.SAMPLED)) as target, Writer(target, path) as writer:
@@ -204,7 +204,7 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("name", UNFIT)
-def test_descriptors_that_are_not_what_they_should_be_are_refused_and_closed(target: Target, name: str) -> None:
+def test_invalid_descriptors_are_refused_and_closed(target: Target, name: str) -> None:
     place, make = UNFIT[name]
     with Writer(target, Path.SHM) as writer, ExitStack() as stack:
         passed = [*writer.ring, writer.arena.fd]
@@ -242,7 +242,7 @@ def file_on(directory: str) -> int:
     ],
     ids=["sealed", "unsealed", "tmpfs", "disk"],
 )
-def test_pages_are_taken_out_of_any_kind_of_file(target: Target, make: Callable[[], int]) -> None:
+def test_pages_are_read_from_any_kind_of_file(target: Target, make: Callable[[], int]) -> None:
     with Writer(target, Path.SHM) as writer:
         fd = make()
         os.pwrite(fd, writer.arena.bytes.tobytes(), 0)
@@ -254,7 +254,7 @@ def test_pages_are_taken_out_of_any_kind_of_file(target: Target, make: Callable[
         assert np.array_equal(landed(target, grant), writer.arena.bytes[: LAYOUT.block_bytes])
 
 
-def test_a_file_that_is_cut_after_it_was_passed_fails_the_write_and_nobody_else(target: Target) -> None:
+def test_file_truncated_after_it_was_passed_fails_only_its_write(target: Target) -> None:
     """A mapping of it would kill us with SIGBUS."""
     with Writer(target, Path.SHM) as writer:
         cut = memfd(LAYOUT.pool_bytes)
@@ -274,7 +274,7 @@ def test_a_file_that_is_cut_after_it_was_passed_fails_the_write_and_nobody_else(
     works(target, Path.SHM)
 
 
-def test_a_file_that_may_not_be_read_fails_the_write(target: Target) -> None:
+def test_unreadable_file_fails_the_write(target: Target) -> None:
     with Writer(target, Path.SHM) as writer:
         fd = write_only()
         writer.say(fds=[*writer.ring, fd])
@@ -289,7 +289,7 @@ def test_a_file_that_may_not_be_read_fails_the_write(target: Target) -> None:
 # Streams
 
 
-def test_a_link_has_the_streams_that_name_it_and_are_of_its_peer(target: Target) -> None:
+def test_link_accepts_only_streams_with_its_token_from_its_peer(target: Target) -> None:
     with Writer(target, Path.TCP).greet() as writer:
         link = writer.link
         other = Writer(target, Path.TCP)
@@ -323,7 +323,7 @@ def test_streams_that_belong_to_no_link_are_refused(
         assert writer.write(target.gate.open(16), WHOLE) is Status.OK
 
 
-def test_a_link_that_is_over_gets_no_stream(target: Target) -> None:
+def test_ended_link_accepts_no_stream(target: Target) -> None:
     with Writer(target, Path.TCP).greet() as writer, Writer(target, Path.TCP) as other:
         grant = target.gate.open(32)
         assert writer.write(grant, WHOLE) is Status.OK
@@ -335,7 +335,7 @@ def test_a_link_that_is_over_gets_no_stream(target: Target) -> None:
 
 
 @PATHS
-def test_many_who_say_nothing_do_not_keep_others_out(target: Target, path: Path) -> None:
+def test_many_silent_connections_do_not_keep_others_out(target: Target, path: Path) -> None:
     with ExitStack() as stack:
         for _ in range(20):
             stack.enter_context(Writer(target, path))
@@ -350,7 +350,7 @@ def is_let_in(writer: Writer) -> bool:
 
 
 @PATHS
-def test_no_more_connections_are_taken_than_there_may_be(
+def test_number_of_connections_is_bounded(
     target: Target, path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(receiver, "_MAX_CONNECTIONS", 4)
@@ -383,6 +383,6 @@ except OSError:
 
 
 @pytest.mark.skipif(native.DETAIL != "native core", reason="the twin's threads are Python's")
-def test_a_connection_that_no_thread_can_serve_is_over() -> None:
+def test_connection_is_closed_if_no_thread_can_be_started() -> None:
     done = subprocess.run([sys.executable, "-c", NO_THREADS], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "closed\n", done.stderr

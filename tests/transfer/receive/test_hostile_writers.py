@@ -56,7 +56,7 @@ BAD_SPANS = {
 
 @PATHS
 @pytest.mark.parametrize("name", BAD_SPANS)
-def test_pages_of_a_wrong_name_break_their_grant_and_spare_the_link(target: Target, path: Path, name: str) -> None:
+def test_pages_with_an_invalid_tag_fail_their_grant_and_spare_the_link(target: Target, path: Path, name: str) -> None:
     grant = target.gate.open(TOKENS, CACHED)
     other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
@@ -70,7 +70,7 @@ def test_pages_of_a_wrong_name_break_their_grant_and_spare_the_link(target: Targ
 
 
 @PATHS
-def test_pages_that_come_twice_or_not_whole_break_their_grant(target: Target, path: Path) -> None:
+def test_duplicate_or_partial_pages_fail_their_grant(target: Target, path: Path) -> None:
     twice = target.gate.open(32)
     less = target.gate.open(32)
     with Writer(target, path).greet() as writer:
@@ -83,7 +83,7 @@ def test_pages_that_come_twice_or_not_whole_break_their_grant(target: Target, pa
 
 
 @PATHS
-def test_a_write_outside_of_what_is_owed_changes_nothing(target: Target, path: Path) -> None:
+def test_write_outside_the_grant_changes_nothing(target: Target, path: Path) -> None:
     """One byte beyond, before, between; another grant's; cached tokens'; outside of the pool."""
     before = target.arena.bytes.copy()
     grant = target.gate.open(TOKENS, CACHED)
@@ -126,7 +126,7 @@ def test_unknown_grants_and_other_epochs_are_refused(target: Target, path: Path)
 
 
 @PATHS
-def test_nothing_changes_a_complete_grant_s_pages(target: Target, path: Path) -> None:
+def test_pages_of_a_complete_grant_cannot_change(target: Target, path: Path) -> None:
     grant = target.gate.open(16)
     with Writer(target, path).greet() as writer:
         assert writer.write(grant, WHOLE) is Status.OK
@@ -138,7 +138,7 @@ def test_nothing_changes_a_complete_grant_s_pages(target: Target, path: Path) ->
 
 
 @pytest.mark.parametrize("end", ["close", "stall"])
-def test_a_payload_that_stops_keeps_its_blocks_until_it_is_quiet(target: Target, end: str) -> None:
+def test_stalled_payload_holds_its_blocks_until_its_window_has_quiesced(target: Target, end: str) -> None:
     """Its grant is taken back; a peer that does not even leave then costs its stream soon. What comes after lands nowhere."""
     grant = target.gate.open(16)
     with Writer(target, Path.TCP).greet() as writer:
@@ -203,7 +203,7 @@ def test_a_grant_that_is_complete_survives_its_writer(target: Target, path: Path
 
 
 @PATHS
-def test_a_writer_may_give_a_grant_up(target: Target, path: Path) -> None:
+def test_a_writer_may_abort_a_grant(target: Target, path: Path) -> None:
     grant = target.gate.open(32)
     other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
@@ -228,9 +228,7 @@ def test_a_writer_may_give_a_grant_up(target: Target, path: Path) -> None:
     ],
     ids=["empty", "short", "zeros", "longer", "cut", "refuse"],
 )
-def test_a_note_that_says_nothing_ends_its_link(
-    target: Target, path: Path, data: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_invalid_note_ends_its_link(target: Target, path: Path, data: bytes, caplog: pytest.LogCaptureFixture) -> None:
     grant = target.gate.open(32)
     with Writer(target, path).greet() as writer, caplog.at_level(logging.WARNING):
         assert writer.write(grant, WHOLE) is Status.OK
@@ -245,7 +243,7 @@ def test_a_note_that_says_nothing_ends_its_link(
 
 
 @PATHS
-def test_a_receiver_that_closes_ends_its_links_and_tells_what_became_of_grants(target: Target, path: Path) -> None:
+def test_closing_receiver_ends_its_links_and_reports_the_outcome_of_its_grants(target: Target, path: Path) -> None:
     grant = target.gate.open(32)
     with Writer(target, path).greet() as writer, Writer(target, path) as silent:
         assert writer.write(grant, WHOLE) is Status.OK
@@ -259,7 +257,7 @@ def test_a_receiver_that_closes_ends_its_links_and_tells_what_became_of_grants(t
         assert np.array_equal(target.arena.bytes, before)
 
 
-def test_a_gate_that_fails_does_not_keep_others_from_hearing(
+def test_error_in_a_gate_callback_does_not_stop_later_events(
     target: Target, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:

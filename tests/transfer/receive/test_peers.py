@@ -48,19 +48,19 @@ def serve(ends_meanwhile: bool) -> Peers:
     return peers
 
 
-def test_a_link_is_its_peer_s_until_it_ends() -> None:
+def test_link_belongs_to_its_peer_until_it_ends() -> None:
     peers = serve(ends_meanwhile=False)
     assert peers.find(5) == PEER
     assert peers.forget(5) == PEER
     assert (len(peers), peers.find(5)) == (0, None)
 
 
-def test_a_link_that_ends_before_it_is_known_leaves_nothing() -> None:
+def test_link_that_ends_before_it_is_registered_leaves_nothing() -> None:
     peers = serve(ends_meanwhile=True)
     assert (len(peers), peers.find(5)) == (0, None)
 
 
-def test_a_rail_that_broke_makes_room_before_the_one_in_its_place_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_rail_is_closed_before_its_replacement_is_created(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[str] = []
     alive: list[int] = []
 

@@ -9,7 +9,7 @@ from kvferry.transfer.send.credit import Credit
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 60)), max_size=200))
-def test_no_more_than_the_bound_and_one_batch_is_taken_and_all_who_wait_are_told(steps: list[tuple[int, int]]) -> None:
+def test_credit_exceeds_its_limit_by_at_most_one_batch_and_wakes_all_waiters(steps: list[tuple[int, int]]) -> None:
     """A step is one of four users, who takes or, holding something, gives it back."""
     credit = Credit(100)
     held: dict[int, int] = {}
@@ -32,7 +32,7 @@ def test_no_more_than_the_bound_and_one_batch_is_taken_and_all_who_wait_are_told
         assert credit.used == sum(held.values()) < 100 + 60
 
 
-def test_who_has_nothing_gets_something_beyond_the_bound() -> None:
+def test_first_batch_of_a_link_may_exceed_the_limit() -> None:
     credit = Credit(10)
     assert credit.take(10, lambda: None)
     assert not credit.take(5, lambda: None)
@@ -40,7 +40,7 @@ def test_who_has_nothing_gets_something_beyond_the_bound() -> None:
     assert credit.used == 15
 
 
-def test_who_waits_is_told_once() -> None:
+def test_waiter_is_woken_once() -> None:
     credit = Credit(1)
     told = []
 

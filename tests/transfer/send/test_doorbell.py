@@ -70,7 +70,7 @@ def poke(fd: int, offset: int, value: int) -> None:
         memory[offset : offset + 8] = value.to_bytes(8, "little")
 
 
-def test_a_record_arrives_as_it_was_rung(make: Make) -> None:
+def test_record_arrives_unchanged(make: Make) -> None:
     ringing, draining, _ = make(4)
     assert ringing.ring(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST)
     assert list(announcements(draining.drain(0))) == [Announcement(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST, 0)]
@@ -78,7 +78,7 @@ def test_a_record_arrives_as_it_was_rung(make: Make) -> None:
 
 
 @pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_a_ringer_cannot_hold_up_who_wakes_the_drainer(name: str) -> None:
+def test_producer_cannot_block_a_wake_up_of_the_consumer(name: str) -> None:
     """By making its event one that is waited for, and filling it."""
     code = (
         "import importlib, os, sys\n"
@@ -96,7 +96,9 @@ def test_a_ringer_cannot_hold_up_who_wakes_the_drainer(name: str) -> None:
 @settings(deadline=None, max_examples=50)
 @given(steps=st.lists(st.one_of(st.integers(0, 20), st.none()), max_size=40), capacity=st.sampled_from([1, 2, 8]))
 @pytest.mark.parametrize("pair", PAIRS, ids="-".join)
-def test_it_is_a_bounded_queue_whatever_the_order_of_calls(pair: tuple[str, str], steps: list[int | None], capacity: int) -> None:
+def test_doorbell_is_a_bounded_queue_for_any_order_of_calls(
+    pair: tuple[str, str], steps: list[int | None], capacity: int
+) -> None:
     ringing_module, draining_module = (IMPLEMENTATIONS[name] for name in pair)
     fds = draining_module.create_doorbell(capacity)
     ringing = ringing_module.Doorbell(*fds)
@@ -136,7 +138,7 @@ def test_two_threads_lose_and_reorder_nothing(make: Make) -> None:
     assert heard == list(range(count))
 
 
-def test_a_drain_that_waits_is_woken_by_a_ring_and_by_wake_and_by_time(make: Make) -> None:
+def test_waiting_drain_ends_on_a_record_a_wake_up_or_its_timeout(make: Make) -> None:
     ringing, draining, _ = make(4)
     for act, expected in ((lambda: ring(ringing, 7), [7]), (draining.wake, [])):
         timer = threading.Timer(0.1, act)
@@ -153,7 +155,7 @@ def test_a_drain_that_waits_is_woken_by_a_ring_and_by_wake_and_by_time(make: Mak
 
 
 @pytest.mark.parametrize("head", [5, 2**64 - 1, 2**63])
-def test_a_head_that_cannot_be_is_an_error_and_nothing_is_taken(make: Make, head: int) -> None:
+def test_invalid_head_is_an_error_and_yields_no_records(make: Make, head: int) -> None:
     ringing, draining, fd = make(4)
     assert ring(ringing, 1)
     poke(fd, HEAD, head)
@@ -162,7 +164,7 @@ def test_a_head_that_cannot_be_is_an_error_and_nothing_is_taken(make: Make, head
 
 
 @pytest.mark.parametrize("tail", [100, 2**64 - 5, 2**63])
-def test_a_tail_that_cannot_be_makes_the_ring_full_and_overwrites_nothing(make: Make, tail: int) -> None:
+def test_invalid_tail_makes_the_ring_full_and_overwrites_nothing(make: Make, tail: int) -> None:
     ringing, draining, fd = make(4)
     poke(fd, TAIL, tail)
     rung = [number for number in range(20) if ring(ringing, number)]
@@ -171,7 +173,7 @@ def test_a_tail_that_cannot_be_makes_the_ring_full_and_overwrites_nothing(make: 
     assert pushes(draining.drain(0)) == rung
 
 
-def test_the_drainer_believes_its_own_tail_only(make: Make) -> None:
+def test_consumer_trusts_only_its_own_tail(make: Make) -> None:
     ringing, draining, fd = make(4)
     assert ring(ringing, 1)
     assert pushes(draining.drain(0)) == [1]
@@ -181,7 +183,7 @@ def test_the_drainer_believes_its_own_tail_only(make: Make) -> None:
 
 
 @pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_only_a_sealed_ring_of_this_version_is_taken(name: str) -> None:
+def test_only_a_sealed_ring_of_this_version_is_accepted(name: str) -> None:
     module = IMPLEMENTATIONS[name]
     ring_fd, event_fd = module.create_doorbell(8)
     plain = os.memfd_create("plain", os.MFD_ALLOW_SEALING)
@@ -203,7 +205,7 @@ def test_only_a_sealed_ring_of_this_version_is_taken(name: str) -> None:
         os.close(fd)
 
 
-def test_nothing_stays_open_behind_an_end(make: Make) -> None:
+def test_closing_leaks_no_descriptor(make: Make) -> None:
     make(4)
     before = len(list(Path("/proc/self/fd").iterdir()))
     ends = [make(4)[:2] for _ in range(20)]
@@ -212,7 +214,7 @@ def test_nothing_stays_open_behind_an_end(make: Make) -> None:
     assert len(list(Path("/proc/self/fd").iterdir())) <= before + opened  # what earlier tests left may be closed at any time
 
 
-def test_what_a_ringer_rang_before_it_was_killed_is_heard(make: Make) -> None:
+def test_records_of_a_killed_producer_are_still_delivered(make: Make) -> None:
     _, draining, ring_fd = make(8)
     event_fd = os.eventfd(0)
     code = (

@@ -63,7 +63,7 @@ class Fluid:
 
 
 @given(chosen=st.lists(weights, min_size=2, max_size=8), random=st.randoms(use_true_random=False))
-def test_who_always_waits_is_never_a_frame_behind_its_share(chosen: list[float], random: Random) -> None:
+def test_backlogged_namespace_is_never_a_frame_behind_its_share(chosen: list[float], random: Random) -> None:
     by_name = dict(zip(NAMES, chosen, strict=False))
     senders = Senders(by_name)
     for _ in range(150):
@@ -78,7 +78,7 @@ def test_who_always_waits_is_never_a_frame_behind_its_share(chosen: list[float],
 
 @given(chosen=st.lists(weights, min_size=2, max_size=8), random=st.randoms(use_true_random=False))
 @settings(max_examples=30)
-def test_whoever_comes_and_goes_nobody_is_two_frames_behind_what_is_ideal(chosen: list[float], random: Random) -> None:
+def test_no_namespace_falls_two_frames_behind_its_ideal_share_as_others_come_and_go(chosen: list[float], random: Random) -> None:
     """So what idle ones leave goes to the others by their weights, and one with a frame at a time gets no more than its share."""
     by_name = dict(zip(NAMES, chosen, strict=False))
     senders = Senders(by_name)
@@ -98,7 +98,7 @@ def test_whoever_comes_and_goes_nobody_is_two_frames_behind_what_is_ideal(chosen
             assert senders.sent[name] > ideal.sent[name] - 2 * MOST
 
 
-def test_one_that_comes_again_soon_after_each_frame_has_no_more_than_its_share() -> None:
+def test_namespace_that_requeues_after_each_frame_gets_no_more_than_its_share() -> None:
     senders = Senders({A: 10})
     before = 0
     for _ in range(1100):
@@ -111,7 +111,7 @@ def test_one_that_comes_again_soon_after_each_frame_has_no_more_than_its_share()
     assert 90 * MOST <= senders.sent[B] <= 101 * MOST
 
 
-def test_ever_new_namespaces_starve_nobody() -> None:
+def test_new_namespaces_do_not_starve_existing_ones() -> None:
     senders = Senders({})
     for number in range(1000):
         while len(senders.frames[A]) < 2:
@@ -122,7 +122,7 @@ def test_ever_new_namespaces_starve_nobody() -> None:
     assert abs(senders.sent[A] - 500 * MOST) <= MOST
 
 
-def test_who_leaves_sends_nothing_and_delays_nobody() -> None:
+def test_removed_sender_sends_nothing_and_delays_no_other() -> None:
     shares: FairQueue[str] = FairQueue({A: 10}, MOST)
     shares.leave(A, "nobody")
     for name, who in ((A, "a1"), (A, "a2"), (B, "b1")):

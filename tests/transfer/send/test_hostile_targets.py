@@ -141,7 +141,7 @@ def answers(data: bytes) -> Play:
     ],
     ids=["closes", "closes after hello", "http", "fail", "restarted", "another node", "another layout", "refuses"],
 )
-def test_a_bad_answer_to_the_greeting_is_an_error_of_connecting(
+def test_invalid_handshake_response_is_a_connect_error(
     source: Source, impostor: Callable[[Play], Impostor], play: Play, error: type[KvferryError]
 ) -> None:
     with pytest.raises(error) as caught:
@@ -150,7 +150,7 @@ def test_a_bad_answer_to_the_greeting_is_an_error_of_connecting(
     assert caught.value.where.peer == str(TARGET)
 
 
-def test_a_peer_that_never_answers_the_greeting_is_given_up(source: Source, impostor: Callable[[Play], Impostor]) -> None:
+def test_handshake_times_out_if_the_peer_never_responds(source: Source, impostor: Callable[[Play], Impostor]) -> None:
     with pytest.raises(PeerUnavailableError, match="did not respond"):
         source.engine.open(impostor(until_closed).ticket(), BLOCKS, 0.2)
 
@@ -199,7 +199,7 @@ def files(*sizes: int) -> list[int]:
     ],
     ids=["too few", "one that is closed", "too many", "too small", "no file", "far too many"],
 )
-def test_descriptors_that_are_not_what_was_told_are_refused_and_none_stays(
+def test_unexpected_descriptors_are_refused_and_closed(
     tmp_path: FilePath, regions: list[RegionInfo], make: Callable[[], list[int]]
 ) -> None:
     rig = Rig(tmp_path)
@@ -279,7 +279,7 @@ def test_a_bad_answer_to_a_write_fails_the_hand_off(
     source.engine.close()  # ends the connections that are left, and with them the impostor's play
 
 
-def test_an_acknowledgement_nobody_waits_for_fails_what_is_open(source: Source, impostor: Callable[[Play], Impostor]) -> None:
+def test_unsolicited_acknowledgement_fails_the_open_hand_offs(source: Source, impostor: Callable[[Play], Impostor]) -> None:
     opened = threading.Event()
 
     def play(sock: socket.socket) -> None:

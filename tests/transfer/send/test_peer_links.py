@@ -26,7 +26,7 @@ PEERS = [NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in "ab"]
 GONE = PeerUnavailableError("nobody answers")
 
 
-def test_who_does_not_answer_is_left_alone_longer_each_time_up_to_a_bound() -> None:
+def test_unreachable_peer_is_retried_with_bounded_backoff() -> None:
     links = PeerLinks()
     now = 0.0
     pauses = []
@@ -52,7 +52,7 @@ def _may(links: PeerLinks, now: float) -> bool:
 
 
 @given(st.lists(st.tuples(st.sampled_from(PEERS), st.sampled_from(["want", "reached", "refused", "unreached", "ended"]))))
-def test_whatever_happens_one_connects_and_the_others_wait(steps: list[tuple[NodeAddress, str]]) -> None:
+def test_only_one_caller_connects_to_a_peer_and_the_others_wait(steps: list[tuple[NodeAddress, str]]) -> None:
     links = PeerLinks()
     connecting = set[NodeAddress]()
     up = set[NodeAddress]()
@@ -99,7 +99,7 @@ class Slow(FakeTransport):
         return super().connect(endpoint, target, seconds)
 
 
-def test_a_hand_off_that_had_no_time_does_not_keep_others_from_its_peer() -> None:
+def test_connect_with_a_short_timeout_starts_no_backoff_for_others() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=2, blocks=2)
     clock = ManualClock()
     chance = Random(1)

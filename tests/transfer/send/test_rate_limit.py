@@ -52,7 +52,7 @@ def test_retries_reserve_once():
         ("0|off|Unlimited|0Gbit", 0),
     ],
 )
-def test_rate_spellings(spellings, rate):
+def test_rate_spellings_are_parsed(spellings, rate):
     assert {parse_rate(each) for each in spellings.split("|")} == {rate}
 
 

@@ -50,7 +50,7 @@ def session_of(
     return Session(layout, ticket, SOURCE, Path.TCP, detail)
 
 
-def test_a_report_counts_what_moved_and_when_bytes_were_moving() -> None:
+def test_report_counts_the_bytes_and_the_time_in_transfer() -> None:
     session = session_of(tokens=4)
     assert session.ready(PagesReady(0, 2, 0, 4), 10.0)
     assert session.ready(PagesReady(2, 1, 0, 4), 11.0)
@@ -73,7 +73,7 @@ def test_a_report_counts_what_moved_and_when_bytes_were_moving() -> None:
 
 
 @pytest.mark.parametrize("told_first", [True, False])
-def test_it_is_not_done_before_the_target_knows_the_checksums(told_first: bool) -> None:
+def test_session_is_not_done_before_its_checksums_are_sent(told_first: bool) -> None:
     session = session_of(tokens=4, layout=SMALL, checksum_every=1)
     assert session.ready(PagesReady(0, 3, 0, 4), 0.0)
     session.take(1, 0.0)
@@ -87,7 +87,7 @@ def test_it_is_not_done_before_the_target_knows_the_checksums(told_first: bool) 
     assert session.state is SessionState.DONE
 
 
-def test_one_that_is_late_says_that_checksums_are_missing() -> None:
+def test_timeout_error_names_missing_checksums() -> None:
     session = session_of(tokens=4, cached=4, checksum_every=1)
     session.finish()
     assert session.state is SessionState.DONE  # nothing was owed
@@ -112,7 +112,7 @@ def test_each_page_of_the_target_is_counted_once(target_tokens: int, pages: int)
     assert session.report().pages == pages
 
 
-def test_waiting_frames_of_neighbouring_layers_go_as_one() -> None:
+def test_queued_frames_of_adjacent_layers_are_merged() -> None:
     small = Layout(4, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=3)
     session = session_of(tokens=12, layout=small)
     for layer in range(4):
@@ -123,7 +123,7 @@ def test_waiting_frames_of_neighbouring_layers_go_as_one() -> None:
     assert not session.has_frames
 
 
-def test_more_than_the_bound_is_taken_only_when_nothing_else_waits() -> None:
+def test_span_beyond_the_queue_limit_is_accepted_only_into_an_empty_queue() -> None:
     huge = Layout(LAYERS, 1, 1, FRAME_BYTES // 4, DType.FLOAT32, block_tokens=4, blocks=1000)
     session = session_of(tokens=MAX_WAITING_FRAMES, layout=huge)
     assert session.ready(PagesReady(0, 1, 0, 1), 0.0)
@@ -135,7 +135,7 @@ def test_more_than_the_bound_is_taken_only_when_nothing_else_waits() -> None:
     session.check_invariants()
 
 
-def test_frames_may_arrive_in_any_order_and_only_those_on_their_way() -> None:
+def test_frames_complete_in_any_order_but_only_while_in_flight() -> None:
     session = session_of(tokens=4, layout=Layout(3, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=1))
     for layer in (2, 0, 1):  # no two of them join
         session.ready(PagesReady(layer, 1, 0, 4), 0.0)
@@ -152,7 +152,7 @@ def test_frames_may_arrive_in_any_order_and_only_those_on_their_way() -> None:
     assert session.state is SessionState.DONE
 
 
-def test_a_late_session_says_what_is_missing() -> None:
+def test_timeout_error_names_the_missing_pages() -> None:
     session = session_of(tokens=4, layout=Layout(3, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=1))
     where = Where(stage=Stage.HANDOFF, peer="d@1", path=Path.TCP)
     assert "12 of 12 (layer, token) pairs were not computed" in session.late(where).why
@@ -177,7 +177,7 @@ def test_a_report_says_what_slows_the_path() -> None:
     assert session_of(detail="pure-Python fallback").report().detail == "pure-Python fallback"
 
 
-def test_finishing_twice_is_a_defect_that_changes_nothing() -> None:
+def test_finishing_twice_is_an_internal_error_and_changes_nothing() -> None:
     session = session_of(tokens=4)
     session.ready(PagesReady(0, 3, 0, 4), 0.0)
     session.finish()

@@ -43,7 +43,7 @@ class Slow(FakeTransport):
         return super().connect(endpoint, target, seconds)
 
 
-def test_a_path_on_which_nobody_answers_leaves_time_for_those_after_it() -> None:
+def test_unresponsive_path_leaves_time_for_the_next_ones() -> None:
     clock = ManualClock()
     chance = Random(1)
     peers = {TARGET: FakePeer()}
@@ -131,7 +131,7 @@ def test_rdma_link_is_closed_if_the_link_that_it_replaces_has_ended() -> None:
     assert not it.engine.is_linked(TARGET)
 
 
-def test_the_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_addresses_of_a_host_name_share_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualClock()
     tried = list[str]()
 

@@ -17,7 +17,7 @@ from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 from tests.transfer.transports.far_end import wait_until
 
 
-def test_pauses_grow_up_to_a_bound() -> None:
+def test_reconnect_backoff_grows_up_to_a_limit() -> None:
     for seed in range(100):
         random = Random(seed)
         pauses = [redial_pause(attempt, random) for attempt in range(1, 40)]
@@ -27,7 +27,7 @@ def test_pauses_grow_up_to_a_bound() -> None:
 
 
 @pytest.mark.parametrize("streams", [-1, 0, MAX_STREAMS + 1])
-def test_a_number_of_streams_that_cannot_be_is_named(streams: int) -> None:
+def test_invalid_number_of_streams_is_named(streams: int) -> None:
     with pytest.raises(ConfigError, match="streams"):
         TcpOptions(streams)
 
@@ -75,7 +75,7 @@ class Device:
 
 
 @pytest.mark.parametrize("refusal", [OverloadedError("others need it"), MemoryUnavailableError("it is full")])
-def test_a_link_goes_on_with_the_streams_that_there_is_room_for(refusal: KvferryError) -> None:
+def test_link_continues_with_the_streams_that_the_peer_has_room_for(refusal: KvferryError) -> None:
     device = Device(2, refusal)
     link = device.connect(4)
     assert (link.left(), link.ended, device.asked) == (2, False, 3)
@@ -83,14 +83,14 @@ def test_a_link_goes_on_with_the_streams_that_there_is_room_for(refusal: Kvferry
 
 
 @pytest.mark.parametrize(("room", "refusal"), [(0, OverloadedError("others need it")), (2, ConfigError("no way leads there"))])
-def test_without_any_stream_or_for_another_reason_there_is_no_link(room: int, refusal: KvferryError) -> None:
+def test_connect_fails_if_no_stream_opens_or_one_fails_for_another_reason(room: int, refusal: KvferryError) -> None:
     device = Device(room, refusal)
     with pytest.raises(PeerUnavailableError):
         device.connect(4)
     assert device.link.ended
 
 
-def test_a_broken_stream_that_has_no_room_any_more_is_done_without() -> None:
+def test_broken_stream_is_dropped_if_the_peer_has_no_more_room() -> None:
     device = Device(2, OverloadedError("others need it"))
     link = device.connect(2)
     device.link.streams = 1
@@ -102,7 +102,7 @@ def test_a_broken_stream_that_has_no_room_any_more_is_done_without() -> None:
 
 
 @pytest.mark.parametrize(("failures", "spare"), [(0, 0), (1, 1), (2, 3), (1, 0), (3, 2)])
-def test_a_first_stream_that_fails_takes_another_way_as_often_as_there_is_one(failures: int, spare: int) -> None:
+def test_first_stream_tries_every_alternative_route(failures: int, spare: int) -> None:
     native: Any = SimpleNamespace(streams=0, ended=False)
     native.end = lambda: setattr(native, "ended", True)
     tries = 0

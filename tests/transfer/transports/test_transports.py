@@ -106,7 +106,7 @@ def test_every_byte_moves_and_no_other(kind: str, op: Op, example: tuple[int, li
 
 
 @pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
-def test_a_batch_with_steps_is_its_extents_at_each_of_them(ends: Ends, op: Op) -> None:
+def test_batch_with_steps_repeats_its_extents_at_each_step(ends: Ends, op: Op) -> None:
     rows = [(100, 2000, 30), (150, 2100, 7), (300, 0, 30), (350, 100, 7)]
     source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
     expected = moved(source, target, rows)
@@ -150,7 +150,7 @@ BAD: dict[str, tuple[Callable[[], Batch], *tuple[Status, ...]]] = {
 
 
 @pytest.mark.parametrize("case", list(BAD))
-def test_what_is_refused_changes_nothing_and_spares_the_link(ends: Ends, case: str) -> None:
+def test_refused_batch_changes_nothing_and_spares_the_link(ends: Ends, case: str) -> None:
     make, *allowed = BAD[case]
     before = [memory.copy() for memory in (ends.near, ends.far, ends.closed)]
     assert statuses(ends.link, make())[0] in allowed
@@ -159,7 +159,7 @@ def test_what_is_refused_changes_nothing_and_spares_the_link(ends: Ends, case: s
     assert statuses(ends.link, write([0], [0], [SIZE]), read([0], [0], [SIZE])) == [Status.OK, Status.OK]
 
 
-def test_a_window_of_many_extents(ends: Ends) -> None:
+def test_window_of_many_extents_can_be_written(ends: Ends) -> None:
     """More of them than an RDMA device is asked to have keys for, at uneven distances."""
     starts = [number * 100 + number % 7 for number in range(600)]
     lengths = [1 + number % 50 for number in range(600)]
@@ -194,7 +194,7 @@ def test_a_batch_that_was_cancelled_completes_once(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [0], [SIZE])) == [Status.OK]
 
 
-def test_a_note_arrives_after_what_has_completed(ends: Ends) -> None:
+def test_note_arrives_after_completed_batches(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [0], [8])) == [Status.OK]
     data = encode(Fail(*WINDOW, error_of(Status.CANCELLED, Where())))
     assert ends.link.note(data)
@@ -202,7 +202,7 @@ def test_a_note_arrives_after_what_has_completed(ends: Ends) -> None:
     assert len(ends.tags(1)) == 1
 
 
-def test_at_the_bound_fewer_are_accepted_and_none_is_lost(ends: Ends) -> None:
+def test_full_queue_refuses_batches_and_loses_none(ends: Ends) -> None:
     batches = [write([i % SIZE], [i % SIZE], [1]) for i in range(5000)]
     accepted = ends.link.submit(*batches)
     assert 0 < accepted <= 5000
@@ -213,7 +213,7 @@ def test_at_the_bound_fewer_are_accepted_and_none_is_lost(ends: Ends) -> None:
     assert np.array_equal(ends.far[:5000], ends.near[:5000])
 
 
-def test_the_end_completes_everything(ends: Ends) -> None:
+def test_closing_a_link_completes_every_batch(ends: Ends) -> None:
     before = ends.far.copy()
     sent = ends.near.copy()
     batches = [write([0], [0], [SIZE]) for _ in range(10)]
@@ -244,7 +244,7 @@ def test_a_peer_that_is_lost_ends_the_link(ends: Ends) -> None:
     assert caught.value.where.stage is Stage.CONNECT
 
 
-def test_a_region_is_given_up_only_when_nothing_moves_it(ends: Ends) -> None:
+def test_region_is_deregistered_only_when_no_batch_uses_it(ends: Ends) -> None:
     spare = np.zeros(1000, dtype=np.uint8)
     region = ends.transport.register(spare)
     batches = [read([0], [0], [1000])._replace(local_region=region) for _ in range(100)]
@@ -260,7 +260,7 @@ def test_a_region_is_given_up_only_when_nothing_moves_it(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.OK])
-def test_each_status_has_a_typed_error_that_says_all(status: Status) -> None:
+def test_each_status_has_a_typed_error_with_a_cause_and_a_hint(status: Status) -> None:
     where = Where(stage=Stage.HANDOFF, peer="d@1", path=Path.SHM)
     error = error_of(status, where)
     assert type(error) is not KvferryError
@@ -270,7 +270,7 @@ def test_each_status_has_a_typed_error_that_says_all(status: Status) -> None:
 
 
 @pytest.mark.skipif(not FilePath("/proc/net/if_inet6").exists(), reason="this machine has no IPv6")
-def test_tcp_over_ipv6(tmp_path: FilePath) -> None:
+def test_tcp_works_over_ipv6(tmp_path: FilePath) -> None:
     made = RealEnds(SIZE, tmp_path, "tcp", listen="[::1]")
     made.open_window(*WINDOW, *EVERYTHING)
     assert statuses(made.link, write([0], [0], [SIZE]), read([0], [0], [SIZE])) == [Status.OK] * 2
@@ -278,7 +278,7 @@ def test_tcp_over_ipv6(tmp_path: FilePath) -> None:
 
 
 @pytest.mark.parametrize("kind", [path.value for path in (Path.SHM, *RDMA, Path.TCP)])
-def test_nothing_is_left_of_links(kind: str, tmp_path: FilePath) -> None:
+def test_closed_links_leak_nothing(kind: str, tmp_path: FilePath) -> None:
     made = RealEnds(SIZE, tmp_path, kind)
     made.open_window(*WINDOW, *EVERYTHING)
 

@@ -65,7 +65,9 @@ def add(machine: Path, *devices: str) -> None:
         add_device(machine, device, {0: ("10.0.1.1", "RoCE v2", "eth1")})
 
 
-def test_who_prefers_rdma_is_told_once_what_is_used_without_a_device(machine: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_preferring_rdma_without_a_device_warns_once_and_names_the_fallback(
+    machine: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     assert allowed_ports(PathPolicy.parse("prefer=rdma"), MEMORY) == ()
     (record,) = caplog.records
     assert record.levelname == "WARNING"
@@ -74,13 +76,13 @@ def test_who_prefers_rdma_is_told_once_what_is_used_without_a_device(machine: Pa
 
 
 @pytest.mark.parametrize("policy", ["auto", "require=tcp"])
-def test_who_does_not_is_not(policy: str, machine: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_other_policies_do_not_warn_without_a_device(policy: str, machine: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert allowed_ports(PathPolicy.parse(policy), MEMORY) == ()
     assert not caplog.records
 
 
 @pytest.mark.parametrize(("device", "hint"), [(CLOSED, "/dev/infiniband"), (LOCKED, "ulimit -l")])
-def test_a_device_that_cannot_be_used_is_done_without(
+def test_unusable_device_is_skipped_with_a_warning(
     device: str, hint: str, machine: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     add(machine, device)
@@ -92,13 +94,13 @@ def test_a_device_that_cannot_be_used_is_done_without(
 
 
 @pytest.mark.parametrize(("device", "error"), [(CLOSED, ConfigError), (LOCKED, MemoryUnavailableError)])
-def test_it_is_refused_at_once_where_nothing_else_will_do(device: str, error: type[Exception], machine: Path) -> None:
+def test_unusable_device_is_an_error_if_rdma_is_required(device: str, error: type[Exception], machine: Path) -> None:
     add(machine, device)
     with pytest.raises(error, match=f"{device}/1 cannot"):
         allowed_ports(PathPolicy.parse("require=rdma"), MEMORY)
 
 
-def test_others_are_used_all_the_same(machine: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_usable_devices_are_kept_beside_unusable_ones(machine: Path, caplog: pytest.LogCaptureFixture) -> None:
     add(machine, LOCKED, CLOSED, GOOD)
     (port,) = allowed_ports(PathPolicy.parse("require=rdma"), MEMORY)
     assert port.device == GOOD
@@ -117,7 +119,7 @@ def test_the_port_near_the_pool_comes_first(node: int, machine: Path, monkeypatc
 
 
 @pytest.mark.parametrize(("number", "takes"), [(errno.EINVAL, True), (errno.EOPNOTSUPP, False), (errno.ENOMEM, False)])
-def test_who_looks_at_a_descriptor_that_is_no_dma_buf_takes_them(number: int, takes: bool) -> None:
+def test_dma_buf_support_is_detected_from_the_error_for_an_invalid_descriptor(number: int, takes: bool) -> None:
     class RefusedError(Exception):
         error_code = number
 

@@ -23,11 +23,11 @@ def loaded_from(folder: Path) -> str:
     return subprocess.run([sys.executable, "-c", SCRIPT, str(folder)], capture_output=True, text=True, check=True).stdout
 
 
-def test_a_package_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_package_is_named(tmp_path: Path) -> None:
     assert "apt-get install python3-pyverbs" in loaded_from(tmp_path)
 
 
-def test_one_for_another_python_is_told(tmp_path: Path) -> None:
+def test_package_built_for_another_python_is_reported(tmp_path: Path) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / "pyverbs/device.cpython-27-x86_64-linux-gnu.so").touch()
@@ -35,7 +35,7 @@ def test_one_for_another_python_is_told(tmp_path: Path) -> None:
     assert "device.cpython-27-x86_64-linux-gnu.so may not match Python" in said
 
 
-def test_nothing_else_of_its_folder_can_be_imported(tmp_path: Path) -> None:
+def test_other_packages_in_the_folder_of_pyverbs_stay_unimportable(tmp_path: Path) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / "pyverbs/device.py").touch()

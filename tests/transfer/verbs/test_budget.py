@@ -22,17 +22,17 @@ def come(links: int, rails: int, limit: int) -> list[int]:
     return have
 
 
-def test_all_get_what_they_ask_for_while_there_is_plenty() -> None:
+def test_links_get_all_their_rails_while_queue_pairs_are_plentiful() -> None:
     assert come(links=200, rails=2, limit=1 << 17) == [2] * 200
     assert come(links=200, rails=64, limit=1 << 17) == [64] * 200
 
 
-def test_a_link_alone_leaves_half_of_the_device() -> None:
+def test_single_link_takes_at_most_half_of_the_queue_pairs() -> None:
     assert come(links=1, rails=1000, limit=100) == [50]
 
 
 @given(rails=st.integers(1, 64), limit=st.integers(2, 3000))
-def test_there_is_one_for_everybody_and_never_more_for_who_comes_later(rails: int, limit: int) -> None:
+def test_every_link_gets_a_rail_and_later_links_never_get_more(rails: int, limit: int) -> None:
     have = come(links=limit // 2, rails=rails, limit=limit)
     assert min(have) >= 1
     assert max(have) <= rails
@@ -40,7 +40,7 @@ def test_there_is_one_for_everybody_and_never_more_for_who_comes_later(rails: in
     assert all(early >= late for early, late in pairwise(have))
 
 
-def test_who_comes_when_it_gets_narrow_finds_more_than_one_for_a_while() -> None:
+def test_rails_per_link_decrease_gradually_as_queue_pairs_run_out() -> None:
     have = come(links=100, rails=16, limit=1000)
     assert have[0] == 16
     assert have[-1] == 1

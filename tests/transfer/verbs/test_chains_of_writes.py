@@ -115,7 +115,7 @@ def writes(draw: st.DrawFn) -> tuple[list[Extent], list[Range]]:
 
 
 @given(writes=writes(), elements=st.integers(1, 4))
-def test_every_byte_goes_where_it_was_asked_to(writes: tuple[list[Extent], list[Range]], elements: int) -> None:
+def test_every_byte_is_written_to_its_destination(writes: tuple[list[Extent], list[Range]], elements: int) -> None:
     posted = post(*writes, elements)
     assert posted is not None
     assert posted.moved == list(asked(*writes))
@@ -130,14 +130,14 @@ def test_every_byte_is_read_with_the_key_of_its_piece(writes: tuple[list[Extent]
     assert posted.moved == [(MEMORY + source, key, *target) for *target, source, key in asked(extents, pieces)]
 
 
-def test_pages_that_follow_each_other_share_requests() -> None:
+def test_contiguous_pages_share_work_requests() -> None:
     pages = [(8 * (99 - page), 8 * page, 8) for page in range(100)]
     posted = post(pages, [(0, 800, 0, 1)], 16)
     assert posted is not None
     assert posted.elements == [16] * 6 + [4]
 
 
-def test_a_chain_has_so_many_pages_at_most() -> None:
+def test_pages_per_chain_are_bounded() -> None:
     pages = [(2 * page, 2 * page, 1) for page in range(2 * MOST_PAGES + 1)]
     posted = post(pages, [(0, 1 << 20, 0, 1)], 16)
     assert posted is not None
@@ -145,7 +145,7 @@ def test_a_chain_has_so_many_pages_at_most() -> None:
 
 
 @pytest.mark.parametrize("extent", [(0, 9, 2), (0, 15, 6), (0, 30, 1), (0, 0, 1), (0, 1 << 63, 1), (0, 12, (1 << 64) - 1)])
-def test_what_no_range_has_whole_is_refused(extent: Extent) -> None:
+def test_extent_that_no_single_key_range_covers_is_refused(extent: Extent) -> None:
     assert post([(0, 10, 5), extent], [(10, 10, 0, 1), (20, 10, 1 << 32, 2)], 16) is None
     target, source, length = extent
     assert post([(10, 0, 5), (source, target, length)], [(0, 99, 0, 1)], 16, [(10, 10, 0, 1), (20, 10, 1 << 32, 2)]) is None

@@ -13,13 +13,13 @@ from kvferry.transfer.verbs.gid import choose_gid, ports_toward
 from tests.transfer.verbs.rdma_machine import ADDRESSES, NETWORKS, add_device, write
 
 
-def test_no_device(tmp_path: Path) -> None:
+def test_host_without_a_device_has_no_ports(tmp_path: Path) -> None:
     assert discover(tmp_path) == ()
     with pytest.raises(ConfigError, match="there is no RDMA device"):
         ports_toward((), ip_address("10.0.1.2"), None)
 
 
-def test_a_roce_port(tmp_path: Path) -> None:
+def test_roce_port_is_discovered_with_its_mtu_rate_and_gids(tmp_path: Path) -> None:
     write(tmp_path, {"proc/net/route": NETWORKS, "proc/net/if_inet6": ADDRESSES, "sys/class/net/eth1/mtu": "9000"})
     gids = {
         0: ("fe80::1", "IB/RoCE v1", "eth1"),
@@ -47,14 +47,14 @@ def test_a_roce_port(tmp_path: Path) -> None:
     assert chosen == {"10.0.1.2": 3, "192.0.2.1": 3, "fd77::2": 10, "fe80::2": 1, "::ffff:10.0.1.2": 3}
 
 
-def test_an_infiniband_port_reaches_everybody_by_its_own_gid(tmp_path: Path) -> None:
+def test_infiniband_port_reaches_every_peer_with_its_own_gid(tmp_path: Path) -> None:
     add_device(tmp_path, "mlx5_1", {0: ("fe80::a:1", "IB/RoCE v1", "")}, link_layer="InfiniBand")
     (port,) = discover(tmp_path)
     assert (port.mtu, port.numa_node, port.driver) == (0, None, "mlx5_1 here")
     assert choose_gid(port, ip_address("10.0.1.2")).kind is GidKind.INFINIBAND
 
 
-def test_memory_is_on_the_node_that_holds_most_of_it(tmp_path: Path) -> None:
+def test_numa_node_of_memory_is_the_one_that_holds_most_of_it(tmp_path: Path) -> None:
     assert node_of_memory(0x7F0000000000, tmp_path) is None
     maps = """55d0c0000000 default file=/usr/bin/python3 mapped=9 N0=9 kernelpagesize_kB=4
 7f0000000000 default file=/memfd:arena\\040(deleted) dirty=700 N0=200 N1=500 kernelpagesize_kB=4

@@ -29,7 +29,7 @@ def test_every_status_is_explained(status: WorkStatus) -> None:
     assert error.where == WHERE
 
 
-def test_statuses_that_callers_tell_apart() -> None:
+def test_work_statuses_map_to_distinct_error_types() -> None:
     assert isinstance(work_error(WorkStatus.REM_ACCESS_ERR, WHERE), StaleGrantError)
     assert isinstance(work_error(WorkStatus.RETRY_EXC_ERR, WHERE), PeerUnavailableError)
     assert work_error(WorkStatus.WR_FLUSH_ERR, WHERE).reason is Reason.CANCELLED
@@ -80,13 +80,13 @@ def test_constants_and_structures_match_the_libibverbs_header() -> None:
         (errno.EMFILE, ConfigError, "ulimit -n"),
     ],
 )
-def test_refused_calls_name_what_to_look_at(number: int, kind: type[Exception], hint: str) -> None:
+def test_failed_verbs_calls_name_what_to_check(number: int, kind: type[Exception], hint: str) -> None:
     error = set_up_error("x", number, WHERE)
     assert isinstance(error, kind)
     assert hint in error.hint
     assert errno.errorcode[number] in error.why
 
 
-def test_a_number_that_nobody_expects_still_has_its_name() -> None:
+def test_unexpected_error_number_is_still_named() -> None:
     assert "EXDEV" in set_up_error("x", errno.EXDEV, WHERE).why
     assert "-1" in set_up_error("x", -1, WHERE).why

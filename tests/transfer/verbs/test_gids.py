@@ -60,7 +60,7 @@ def expected_gid(port: Port, peer: IPAddress) -> Gid | None:
 
 
 @given(ports(), addresses)
-def test_the_gid_is_that_of_the_first_rule_that_has_one(port: Port, peer: IPAddress) -> None:
+def test_gid_is_chosen_by_the_first_matching_rule(port: Port, peer: IPAddress) -> None:
     expected = expected_gid(port, peer)
     if expected is None:
         with pytest.raises(ConfigError) as refused:
@@ -71,7 +71,7 @@ def test_the_gid_is_that_of_the_first_rule_that_has_one(port: Port, peer: IPAddr
 
 
 @given(st.lists(ports(), max_size=5), addresses, st.sampled_from([None, 0, 1]))
-def test_ports_without_a_router_on_the_way_then_near_ones_then_fast_ones(
+def test_ports_are_ranked_by_direct_route_then_proximity_then_speed(
     found: list[Port], peer: IPAddress, numa_node: int | None
 ) -> None:
     reaching = [(port, gid) for port in found if port.active and (gid := expected_gid(port, peer))]
@@ -86,7 +86,7 @@ def test_ports_without_a_router_on_the_way_then_near_ones_then_fast_ones(
     assert ranks == sorted(ranks)
 
 
-def test_an_address_of_zeros_is_never_taken() -> None:
+def test_all_zero_gid_is_never_chosen() -> None:
     zero = Gid(0, GidKind.ROCE_V2, ipaddress.IPv4Address(0), "eth0", ipaddress.ip_network("0.0.0.0/0"))
     port = Port("a", 1, "", LinkLayer.ETHERNET, False, "ACTIVE", 9000, 50, None, (zero,))
     with pytest.raises(ConfigError):

@@ -30,14 +30,14 @@ def make(choice: PortChoice, now: float, rails: int = 1, ways: list[tuple[Port, 
     return taken
 
 
-def test_rails_go_where_there_are_fewest_the_best_port_first() -> None:
+def test_rail_goes_to_the_least_used_port_and_the_best_one_first() -> None:
     choice = PortChoice()
     assert make(choice, 0.0, 5) == "abcab"
     choice.broke(C, 0.0)
     assert make(choice, REST + 1, 2) == "cc"
 
 
-def test_a_port_that_broke_rests_and_is_then_taken_again() -> None:
+def test_failed_port_is_used_again_after_a_backoff() -> None:
     choice = PortChoice()
     assert make(choice, 0.0, 2, WAYS[:2]) == "ab"
     choice.broke(B, 10.0)
@@ -48,7 +48,7 @@ def test_a_port_that_broke_rests_and_is_then_taken_again() -> None:
     assert not choice.is_back(1e9), "the link is on both again"
 
 
-def test_a_port_that_fails_again_rests_longer_each_time_up_to_a_bound() -> None:
+def test_backoff_of_a_port_grows_with_each_failure_up_to_a_limit() -> None:
     choice = PortChoice()
     make(choice, 0.0, 2, WAYS[:1])
     now = 0.0
@@ -61,7 +61,7 @@ def test_a_port_that_fails_again_rests_longer_each_time_up_to_a_bound() -> None:
     assert rests == [5, 10, 20, 40, 80, 160, 300, 300, 300, 300]
 
 
-def test_no_port_is_called_back_where_no_other_carries_its_rails() -> None:
+def test_failed_port_is_not_readmitted_unless_another_port_carries_its_rails() -> None:
     choice = PortChoice()
     assert make(choice, 0.0, 2) == "ab"
     choice.broke(B, 0.0)
@@ -69,7 +69,7 @@ def test_no_port_is_called_back_where_no_other_carries_its_rails() -> None:
     assert not choice.is_back(1e9)
 
 
-def test_where_all_rest_they_are_tried_in_turn() -> None:
+def test_ports_are_tried_in_turn_if_all_are_in_backoff() -> None:
     choice = PortChoice()
     for now, (port, _) in enumerate(WAYS):
         choice.failed(port, now * 0.1)

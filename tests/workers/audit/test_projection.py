@@ -125,7 +125,7 @@ def test_sketches_are_bounded_and_expire():
     assert keeper.get("39") is None
 
 
-def test_host_description(tmp_path):
+def test_host_description_has_the_gpu_nic_and_driver_but_no_identifiers(tmp_path):
     files = {
         "proc/driver/nvidia/gpus/0000:1b:00.0/information": "Model: \t NVIDIA H100\nUUID: GPU-1f\nVideo BIOS: \t 96.00.74\n",
         "sys/module/nvidia/version": "570.86\n",

@@ -48,7 +48,7 @@ def filled(rig: Rig, name: str, prompt: Sequence[int], params: SamplingParams) -
     return rig.decode(name, prompt, first.ids, params, held), held
 
 
-def test_cancelling_after_any_number_of_steps_frees_all(llama: Pair, rng: random.Random) -> None:
+def test_cancelling_after_any_number_of_steps_frees_all_blocks(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4, blocks=24, chunk_tokens=7, max_sequences=3)
     for steps in range(16):
         names = [f"{steps}-{i}" for i in range(4)]
@@ -71,7 +71,7 @@ def test_cancelling_after_any_number_of_steps_frees_all(llama: Pair, rng: random
         assert rig.engine.load() == WorkerLoad(0, 0)
 
 
-def test_a_step_that_nobody_wants_any_more_is_left_at_the_next_layer(llama: Pair, rng: random.Random) -> None:
+def test_cancelled_step_stops_at_the_next_layer(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=10)
 
     class Fickle(Recorder):
@@ -88,7 +88,7 @@ def test_a_step_that_nobody_wants_any_more_is_left_at_the_next_layer(llama: Pair
     assert rig.blocks.free == rig.layout.blocks
 
 
-def test_a_step_that_others_have_a_part_in_goes_on(llama: Pair, rng: random.Random) -> None:
+def test_step_continues_if_it_has_other_sequences(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=60)
 
     class Fickle(Recorder):
@@ -182,7 +182,7 @@ def test_a_preempted_sequence_can_be_cancelled(llama: Pair, rng: random.Random) 
     assert rig.blocks.free == 8
 
 
-def test_others_get_tokens_while_blocks_are_brought_in(llama: Pair, rng: random.Random) -> None:
+def test_others_get_tokens_while_blocks_are_restored(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4)
     prompt = prompt_of(rng, 10)
     running, _ = filled(rig, "running", prompt, SamplingParams(max_tokens=6, ignore_eos=True))
@@ -200,7 +200,7 @@ def test_others_get_tokens_while_blocks_are_brought_in(llama: Pair, rng: random.
     assert slow.ids == generate(llama.plain, slow_prompt, 1, eos=[-1]), "placed at the next step"
 
 
-def test_only_some_ask_at_once(llama: Pair, rng: random.Random) -> None:
+def test_concurrent_block_requests_are_bounded(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4)
     owners = [prefill_of(str(number)) for number in range(6)]
     rig.blocks.slow = set(owners)
@@ -216,7 +216,7 @@ def test_only_some_ask_at_once(llama: Pair, rng: random.Random) -> None:
     assert [bool(one.tokens) for one in heard] == [False] + [True] * 5
 
 
-def test_nobody_overtakes_one_that_was_refused(llama: Pair, rng: random.Random) -> None:
+def test_no_sequence_overtakes_one_that_was_refused_blocks(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4, blocks=6)
     rig.blocks.slow = {prefill_of("large")}
     large = rig.prefill("large", prompt_of(rng, 20), LONG)
@@ -244,7 +244,7 @@ def test_nobody_overtakes_one_that_was_refused(llama: Pair, rng: random.Random) 
     assert next_one.tokens
 
 
-def test_blocks_that_come_after_a_cancellation_are_let_go(llama: Pair, rng: random.Random) -> None:
+def test_blocks_that_arrive_after_a_cancellation_are_released(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     rig.blocks.slow = {prefill_of("a")}
     heard = rig.prefill("a", prompt_of(rng, 20), LONG)
@@ -262,7 +262,7 @@ def test_blocks_that_come_after_a_cancellation_are_let_go(llama: Pair, rng: rand
     assert rig.engine.load() == WorkerLoad(0, 0)
 
 
-def test_a_preempted_sequence_is_brought_back_beside_the_others(llama: Pair, rng: random.Random) -> None:
+def test_preempted_sequence_is_restored_while_others_run(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4, blocks=8)
     prompts = {name: prompt_of(rng, 10) for name in ("old", "young")}
     old, _ = filled(rig, "old", prompts["old"], SamplingParams(max_tokens=12, ignore_eos=True))
@@ -279,7 +279,7 @@ def test_a_preempted_sequence_is_brought_back_beside_the_others(llama: Pair, rng
     assert rig.blocks.free == 8
 
 
-def test_a_daemon_that_goes_while_it_is_asked_ends_who_asked(llama: Pair, rng: random.Random) -> None:
+def test_sidecar_loss_fails_the_sequences_that_wait_for_blocks(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     fresh = Rig(llama.paged)
     rig.blocks.slow = {prefill_of(name) for name in "abc"}
@@ -318,7 +318,7 @@ def test_a_daemon_that_goes_while_it_is_asked_ends_who_asked(llama: Pair, rng: r
         ([1], SamplingParams(top_p=1.5), "top_p"),
     ],
 )
-def test_what_can_never_be_served_is_refused_at_once(
+def test_request_that_can_never_be_served_is_refused_at_once(
     prompt: list[int], params: SamplingParams, field: str, llama: Pair, rng: random.Random
 ) -> None:
     rig = Rig(llama.paged, block_tokens=8, blocks=5, context=64)  # 40 tokens of blocks, 64 of context
@@ -370,7 +370,7 @@ class AllBroken(Recorder):
 
 
 @pytest.mark.parametrize("listener", [OneBroken, AllBroken])
-def test_a_defect_in_a_step_ends_the_sequences_it_concerns_and_no_other(
+def test_error_in_a_step_ends_only_its_own_sequences(
     listener: type[Recorder], llama: Pair, rng: random.Random, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig = Rig(llama.paged, chunk_tokens=16)
@@ -406,7 +406,7 @@ def test_a_sequence_whose_numbers_overflow_fails_alone(llama: Pair, rng: random.
 
 @pytest.mark.parametrize("steps", [0, 1, 3])
 @pytest.mark.parametrize("broken", [PeerUnavailableError("the daemon is gone"), RuntimeError("the channel is closed")])
-def test_a_daemon_that_goes_ends_everything_and_new_memory_serves_again(
+def test_sidecar_loss_ends_all_sequences_and_a_new_arena_serves_again(
     broken: Exception, steps: int, llama: Pair, rng: random.Random
 ) -> None:
     rig = Rig(llama.paged, block_tokens=4, chunk_tokens=7)
@@ -435,7 +435,7 @@ def test_a_daemon_that_goes_ends_everything_and_new_memory_serves_again(
     assert len(fresh.blocks.pool.blocks_of(prefill_of("again"))) == 5
 
 
-def test_new_memory_ends_what_was_in_the_old(llama: Pair, rng: random.Random) -> None:
+def test_new_arena_ends_the_sequences_of_the_old_one(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     fresh = Rig(llama.paged)
     answered = rig.prefill("answered", prompt_of(rng, 8), LONG)
@@ -462,7 +462,7 @@ def test_a_failing_seal_costs_reuse_only(llama: Pair, rng: random.Random, monkey
     assert heard.error is None
 
 
-def test_a_defect_after_the_answer_leaves_the_answered_alone(
+def test_error_after_a_response_does_not_affect_the_finished_sequence(
     llama: Pair, rng: random.Random, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(self: Blocks, *_: object) -> None:
@@ -486,7 +486,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.002)  # another thread's progress cannot be advanced from here
 
 
-def test_the_thread_serves_sleeps_and_stops(llama: Pair, rng: random.Random) -> None:
+def test_engine_thread_serves_idles_and_stops(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     steps = slept = 0
     step = rig.engine.step
@@ -525,7 +525,7 @@ def test_the_thread_serves_sleeps_and_stops(llama: Pair, rng: random.Random) -> 
     assert not thread.is_alive()
 
 
-def test_the_load_counts_what_has_not_begun(llama: Pair, rng: random.Random) -> None:
+def test_load_includes_waiting_sequences(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=16)
     rig.prefill("a", prompt_of(rng, 40), LONG)
     rig.prefill("b", prompt_of(rng, 40), LONG)

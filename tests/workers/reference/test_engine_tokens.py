@@ -32,7 +32,7 @@ EDGES = [1, 2, 3, 4, 5, 7, 8, 9, 15, 16, 17, 23, 24, 25, 31, 32, 33, 47, 48, 49,
         for column, sizes in enumerate([(16, 16), (16, 4), (4, 8)])
     ],
 )
-def test_divided_tokens_equal_the_undivided(
+def test_disaggregated_tokens_equal_those_of_a_single_engine(
     kind: str, ours: int, theirs: int, pair: Callable[[str], Pair], rng: random.Random
 ) -> None:
     models = pair(kind)
@@ -100,7 +100,7 @@ def test_a_prefix_is_found_by_blocks_and_within_its_namespace_only(llama: Pair, 
     assert cached == {"same": 24, "longer": 32, "shorter": 16, "other tenant": 0, "other start": 0}
 
 
-def test_decode_makes_prompt_and_answer_findable(llama: Pair, rng: random.Random) -> None:
+def test_decode_caches_both_prompt_and_response(llama: Pair, rng: random.Random) -> None:
     source = Rig(llama.paged)
     target = Rig(llama.paged, block_tokens=4)
     prompt = prompt_of(rng, 10)
@@ -138,7 +138,9 @@ def test_preempted_sequences_get_the_same_tokens(kind: str, pair: Callable[[str]
 
 
 @pytest.mark.parametrize("kind", ["llama", "qwen3"])
-def test_sampled_tokens_do_not_depend_on_who_draws_them(kind: str, pair: Callable[[str], Pair], rng: random.Random) -> None:
+def test_sampled_tokens_do_not_depend_on_which_engine_draws_them(
+    kind: str, pair: Callable[[str], Pair], rng: random.Random
+) -> None:
     models = pair(kind)
     source = Rig(models.paged, seed=1)
     target = Rig(models.paged, block_tokens=4, chunk_tokens=5, seed=2)
@@ -199,7 +201,7 @@ class _Ends:
         return first.ids + rest.ids, rest.tokens[-1].finish
 
 
-def test_what_ends_a_generation(llama: Pair, rng: random.Random) -> None:
+def test_generation_ends_at_max_tokens_or_a_stop_token(llama: Pair, rng: random.Random) -> None:
     prompt = prompt_of(rng, 9)
     ends = _Ends(llama, prompt)
     free = generate(llama.plain, prompt, 12, eos=[-1])

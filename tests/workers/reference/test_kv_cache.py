@@ -22,7 +22,7 @@ from tests.workers.reference.conftest import Pair
     st.tuples(*[st.integers(1, 3)] * 2, st.integers(1, 5), st.integers(2, 6)), st.sampled_from([DType.FLOAT32, DType.FLOAT16]),
     st.randoms(use_true_random=False),
 )  # fmt: skip
-def test_tokens_lie_where_the_layout_says(shape: tuple[int, int, int, int], dtype: DType, rng: random.Random) -> None:
+def test_tokens_are_stored_where_the_layout_says(shape: tuple[int, int, int, int], dtype: DType, rng: random.Random) -> None:
     layers, heads, block_tokens, blocks = shape
     layout = Layout(layers, 2, heads, 4, dtype, block_tokens, blocks)
     arena = mmap.mmap(-1, layout.pool_bytes + 100)
@@ -49,7 +49,7 @@ def test_tokens_lie_where_the_layout_says(shape: tuple[int, int, int, int], dtyp
     assert bytes(arena[page : page + layout.page_bytes]) == plain[layer, 1, table[0]].tobytes()
 
 
-def test_what_others_write_is_seen_without_a_copy() -> None:
+def test_writes_to_the_arena_are_visible_without_a_copy() -> None:
     layout = Layout(1, 2, 1, 2, DType.FLOAT64, 2, 2)
     arena = np.zeros(layout.pool_bytes, np.uint8)
     cache = KvCache(layout, arena)

@@ -28,7 +28,7 @@ from tests.support.tiny_models import tiny_llama
 from tests.workers.reference.engine_rig import Recorder
 
 
-async def test_a_worker_keeps_no_memory_of_daemons_it_has_lost(tmp_path: FilePath) -> None:
+async def test_worker_unmaps_the_arenas_of_lost_sidecars(tmp_path: FilePath) -> None:
     path = tiny_llama(tmp_path / "model", 0)
     model = load_model(path, torch.float32, ATTENTION, 1)
     config = WorkerConfig(role=Role.PREFILL, socket_dir=tmp_path / "a", block_tokens=4)
@@ -63,7 +63,7 @@ async def test_a_worker_keeps_no_memory_of_daemons_it_has_lost(tmp_path: FilePat
             runner.stop()
 
 
-async def test_an_idle_vllm_keeps_no_memory_of_daemons_that_came_and_went(tmp_path: FilePath) -> None:
+async def test_idle_vllm_unmaps_the_arenas_of_lost_sidecars(tmp_path: FilePath) -> None:
     """It moves its KV with its next step, which may be hours later."""
     before = _arenas()
     async with directory_server(tmp_path / "d"):

@@ -57,7 +57,7 @@ def loaded(config: PretrainedConfig, attention: str = ATTENTION, change: dict[st
     ],
     ids=["llama", "qwen3", "mistral", "mistral-window"],
 )
-def test_models_that_are_taken_give_transformers_tokens(config: PretrainedConfig) -> None:
+def test_supported_models_give_the_tokens_of_transformers(config: PretrainedConfig) -> None:
     check_supported(loaded(config))
     prompt = [(7 * i) % 61 for i in range(30)]
     rig = Rig(loaded(config), chunk_tokens=11)
@@ -86,7 +86,7 @@ def test_experts_do_not_matter_to_attention() -> None:
     ],
     ids=["score caps", "sinks", "chunked attention", "attention of its own"],
 )
-def test_what_would_be_computed_wrongly_is_refused(config: PretrainedConfig, why: str) -> None:
+def test_unsupported_models_are_refused(config: PretrainedConfig, why: str) -> None:
     with pytest.raises(ModelFilesError, match=why):
         check_supported(loaded(config))
 
@@ -95,23 +95,23 @@ def test_what_would_be_computed_wrongly_is_refused(config: PretrainedConfig, why
     ("change", "why"),
     [({"layers": 3}, "of 3 layers"), ({"kv_heads": 1}, "layer 0 has query"), ({"head_dim": 16}, "layer 0 has query")],
 )
-def test_a_description_that_is_not_the_models_is_refused(change: dict[str, int], why: str) -> None:
+def test_wrong_model_description_is_refused(change: dict[str, int], why: str) -> None:
     with pytest.raises(ModelFilesError, match=why):
         check_supported(loaded(LlamaConfig(**_SHAPE), change=change))
 
 
-def test_another_attention_is_noticed() -> None:
+def test_model_with_another_attention_implementation_is_refused() -> None:
     with pytest.raises(ModelFilesError, match=ATTENTION):
         check_supported(loaded(LlamaConfig(**_SHAPE), "sdpa"))
 
 
-def test_a_window_the_attention_is_not_told_of_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliding_window_that_attention_does_not_receive_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     model = loaded(LlamaConfig(**_SHAPE))
     monkeypatch.setattr(model.model.config, "sliding_window", 9, raising=False)
     with pytest.raises(ModelFilesError, match="sliding window"):
         check_supported(model)
 
 
-def test_outside_a_step_it_says_so() -> None:
+def test_attention_outside_a_step_raises_an_error() -> None:
     with pytest.raises(RuntimeError, match="through PagedStep"):
         loaded(LlamaConfig(**_SHAPE)).model(input_ids=torch.zeros(1, 2, dtype=torch.int64))

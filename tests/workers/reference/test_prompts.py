@@ -20,14 +20,14 @@ def wanted(request: RequestId, namespace: str = "b") -> PromptKeys:
     return PromptKeys(request, Namespace(namespace), FINGERPRINT, 2)
 
 
-def test_keys_are_those_of_the_namespace_that_is_asked_for() -> None:
+def test_keys_belong_to_the_requested_namespace() -> None:
     prompts = Prompts()
     prompts.remember(R1, (1, 2, 3, 4, 5))
     assert prompts.keys(wanted(R1)) == tuple(block_keys(Namespace("b"), FINGERPRINT, 2, (1, 2, 3, 4, 5)))
     assert set(prompts.keys(wanted(R1))).isdisjoint(prompts.keys(wanted(R1, "a")))
 
 
-def test_the_oldest_are_forgotten_and_probes_never_remembered() -> None:
+def test_oldest_prompts_are_forgotten_and_probes_are_never_recorded() -> None:
     prompts = Prompts(most_tokens=5)
     prompts.remember(R1, (1, 2, 3))
     prompts.remember(R1, (1, 2, 3))

@@ -115,7 +115,7 @@ def test_no_logprobs_unless_asked_for() -> None:
 
 @pytest.mark.parametrize("broken", [torch.nan, torch.inf])
 @pytest.mark.parametrize("temperature", [0, 1])
-def test_logits_that_are_no_numbers_are_an_error(broken: float, temperature: float) -> None:
+def test_nan_logits_are_an_error(broken: float, temperature: float) -> None:
     with pytest.raises(InternalError):
         sample(torch.tensor([0.0, broken, 1.0]), SamplingParams(temperature=temperature), 0)
 
@@ -128,7 +128,7 @@ def test_any_temperature_can_be_computed(temperature: float) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_logits_of_any_dtype_are_taken(dtype: torch.dtype) -> None:
+def test_logits_of_any_dtype_are_accepted(dtype: torch.dtype) -> None:
     scores = torch.tensor([0.0, 3.0, 1.0], dtype=dtype)
     assert sample(scores, SamplingParams(), 0).token_id == 1
     assert sample(scores, SamplingParams(temperature=1e-6, seed=4), 0).token_id == 1

@@ -53,7 +53,7 @@ def test_a_step_keeps_its_bounds_and_wastes_nothing(of: list[Sequence], chunk_to
 
 
 @given(many, st.integers(1, 40), st.integers(1, 8))
-def test_generating_goes_first_and_arrival_decides_the_rest(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
+def test_decode_is_scheduled_first_and_the_rest_by_arrival(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
     taken = {id(slice_.sequence): slice_.tokens for slice_ in plan_step(of, chunk_tokens, max_sequences)}
     running = [one for one in of if one.state is State.RUNNING]
     for kind in (True, False):
@@ -66,14 +66,14 @@ def test_generating_goes_first_and_arrival_decides_the_rest(of: list[Sequence], 
 
 
 @given(many, st.integers(1, 40), st.integers(1, 8))
-def test_room_means_a_part_in_the_next_step(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
+def test_has_room_predicts_a_place_in_the_next_step(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
     newcomer = sequence(Stage.PREFILL, 30, 0)
     plan = plan_step([*of, newcomer], chunk_tokens, max_sequences)
     assert has_room(of, chunk_tokens, max_sequences) == any(slice_.sequence is newcomer for slice_ in plan)
 
 
 @given(many)
-def test_the_victim_is_the_youngest_of_several_decoding(of: list[Sequence]) -> None:
+def test_youngest_decoding_sequence_is_preempted(of: list[Sequence]) -> None:
     decoding = [one for one in of if one.stage is Stage.DECODE and one.state is State.RUNNING]
     assert victim(of) is (decoding[-1] if decoding else None)
 
@@ -85,7 +85,7 @@ def test_a_prompt_is_computed_beside_generation() -> None:
     assert plan_step([prompt, one, other], 20, 8) == [Slice(one, 1), Slice(other, 1), Slice(prompt, 18)]
 
 
-def test_who_waits_for_blocks_asks_in_turn_past_those_that_are_being_answered() -> None:
+def test_waiting_sequences_request_blocks_in_order_and_skip_pending_ones() -> None:
     first, running, second, third = (sequence(Stage.PREFILL, 9, computed) for computed in (None, 0, None, None))
     of = [first, running, second, third]
     assert next_to_ask(of) is first
@@ -131,7 +131,7 @@ _WAYS = {
 
 @pytest.mark.parametrize("state", State)
 @pytest.mark.parametrize("event", _EVENTS)
-def test_a_sequence_makes_the_drawn_transitions_and_no_other(state: State, event: str) -> None:
+def test_sequence_makes_only_the_documented_transitions(state: State, event: str) -> None:
     one = sequence(Stage.PREFILL, 3, None)
     for step in _WAYS[state]:
         _EVENTS[step](one)
@@ -162,7 +162,7 @@ def test_a_sequence_makes_the_drawn_transitions_and_no_other(state: State, event
         ({}, 5, 3, 0, 5, None),
     ],
 )
-def test_what_finishes(
+def test_finish_reason_follows_eos_max_tokens_and_the_context(
     change: dict[str, object], token: int, prompt: int, generated: int, context: int, expected: FinishReason | None
 ) -> None:
     """EOS is 7, max_tokens 4."""

@@ -154,7 +154,7 @@ async def test_a_caller_that_leaves_while_the_call_ends_leaves_no_blocks_held() 
     assert engine.cancelled == ["r/prefill"]
 
 
-async def test_blocks_of_a_grant_not_taken_are_released_even_when_the_caller_leaves_meanwhile() -> None:
+async def test_blocks_of_an_unadopted_grant_are_released_even_if_the_caller_leaves() -> None:
     service, _, attachment = _service()
     call: Any = Call()
     work = DecodeWork(REQUEST, Namespace(""), (1, 2, 3), 2, SamplingParams(), GrantId(1), Epoch(1))
@@ -168,7 +168,7 @@ async def test_blocks_of_a_grant_not_taken_are_released_even_when_the_caller_lea
     assert attachment.released == ["r/decode"]
 
 
-async def test_blocks_that_come_once_the_worker_stops_are_released_and_not_decoded() -> None:
+async def test_blocks_that_arrive_after_the_worker_stops_are_released_and_not_decoded() -> None:
     service, engine, attachment = _service()
     attachment.go.set()
 
@@ -186,7 +186,7 @@ async def test_blocks_that_come_once_the_worker_stops_are_released_and_not_decod
     assert attachment.released == ["r/decode"]
 
 
-async def test_pages_are_rung_out_by_the_engine_s_thread_while_the_event_loop_is_busy() -> None:
+async def test_engine_thread_announces_pages_while_the_event_loop_is_busy() -> None:
     service, _, attachment = _service(PagesEngine())
     attachment.go.set()
     call: Any = Call()
@@ -206,7 +206,7 @@ async def test_pages_are_rung_out_by_the_engine_s_thread_while_the_event_loop_is
 
 
 @pytest.mark.parametrize("room", range(4))
-async def test_a_doorbell_that_is_full_ends_its_hand_off_by_name_and_not_the_engine(room: int) -> None:
+async def test_full_doorbell_fails_its_hand_off_and_not_the_engine(room: int) -> None:
     service, engine, attachment = _service(PagesEngine())
     attachment.doorbell.room = room
     attachment.go.set()
@@ -223,6 +223,6 @@ async def test_a_doorbell_that_is_full_ends_its_hand_off_by_name_and_not_the_eng
     assert engine.cancelled == ["r/prefill"]
 
 
-def test_a_worker_announces_no_address_that_stands_for_all_of_its_own() -> None:
+def test_worker_does_not_announce_a_wildcard_address() -> None:
     with pytest.raises(ConfigError, match="--advertise"):
         main.run(WorkerConfig(role=Role.DECODE, socket_dir=Path("/nowhere"), model="/nowhere", listen="0.0.0.0:7300"))

@@ -105,7 +105,7 @@ async def running(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> AsyncI
             await daemon.close()
 
 
-async def test_a_running_sequence_gets_tokens_while_blocks_are_brought_in(running: Running) -> None:
+async def test_running_sequence_gets_tokens_while_blocks_are_restored(running: Running) -> None:
     slow = Recorder()
     running.engine.prefill(PrefillWork(RequestId("slow"), NO_NAMESPACE, OTHER, LONG, None), slow)
     await running.asked.wait()
@@ -121,7 +121,7 @@ async def test_a_running_sequence_gets_tokens_while_blocks_are_brought_in(runnin
     running.engine.cancel(prefill_owner(RequestId("slow")), CancelledByCallerError("the test is over"))
 
 
-async def test_who_leaves_while_blocks_are_brought_in_holds_none(running: Running) -> None:
+async def test_request_that_leaves_during_a_restore_holds_no_blocks(running: Running) -> None:
     slow = Recorder()
     running.engine.prefill(PrefillWork(RequestId("slow"), NO_NAMESPACE, OTHER, LONG, None), slow)
     await running.asked.wait()

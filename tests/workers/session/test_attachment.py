@@ -22,7 +22,7 @@ from kvferry.workers.session.attachment import Attachment, keep_attached
 from tests.support.daemons import Daemon, all_free, directory_server, eventually, worker_info
 
 
-async def test_a_broken_doorbell_ends_one_attachment_and_not_the_tie(tmp_path: FilePath) -> None:
+async def test_broken_doorbell_ends_one_attachment_and_the_worker_attaches_again(tmp_path: FilePath) -> None:
     attachments = asyncio.Queue[Attachment]()
     lost = asyncio.Queue[PeerUnavailableError]()
     async with directory_server(tmp_path / "d") as directory:
@@ -55,7 +55,7 @@ async def test_a_broken_doorbell_ends_one_attachment_and_not_the_tie(tmp_path: F
             await daemon.close()
 
 
-async def test_keys_that_the_directory_would_not_take_are_stored_nowhere(tmp_path: FilePath) -> None:
+async def test_keys_that_the_directory_would_refuse_are_not_stored(tmp_path: FilePath) -> None:
     attachments = asyncio.Queue[Attachment]()
     async with directory_server(tmp_path / "d") as directory:
         daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
@@ -74,7 +74,7 @@ async def test_keys_that_the_directory_would_not_take_are_stored_nowhere(tmp_pat
             await daemon.close()
 
 
-async def test_a_daemon_that_is_late_loses_its_worker_and_nothing_stays_held(
+async def test_sidecar_that_times_out_loses_its_worker_and_nothing_stays_held(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attachments: list[Attachment] = []

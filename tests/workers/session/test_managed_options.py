@@ -50,7 +50,7 @@ def test_wildcard_is_advertised_as_the_engines_address():
 @pytest.mark.parametrize(
     ("server", "url"), [(ApiServer("127.0.0.1", 81), "http://127.0.0.1:81"), (ApiServer("::", 81, True), "https://[fd00::7]:81")]
 )
-def test_engine_url(server, url):
+def test_engine_url_is_derived_from_the_api_server_address(server, url):
     config = configure({}, EngineFacts("fd00::7", server=server))
     assert (config.engine_url, config.listen) == (url, "[fd00::7]:0")
 
@@ -82,7 +82,7 @@ def test_password_in_a_setting_is_pointed_out_but_not_repeated(caplog):
         ({"disk_dir": False}, "takes a value"),
     ],
 )
-def test_invalid_setting(value, why):
+def test_invalid_setting_is_refused(value, why):
     with pytest.raises(ConfigError, match=why):
         settings_of({"sidecar": value})
 

@@ -39,7 +39,9 @@ def views(layers: int, shape: tuple[int, int, int, int], *, blocks_outermost: bo
 
 
 @given(st.integers(2, 4), st.tuples(st.integers(2, 5), st.integers(2, 3), st.integers(2, 6), st.just(8)), st.booleans())
-def test_a_layout_says_where_vllm_has_each_page(layers: int, shape: tuple[int, int, int, int], blocks_outermost: bool) -> None:
+def test_layout_matches_where_vllm_stores_each_page(
+    layers: int, shape: tuple[int, int, int, int], blocks_outermost: bool
+) -> None:
     given_views = views(layers, shape, blocks_outermost=blocks_outermost)
     layout = layout_of([given_views], DType.FLOAT32)
     assert (layout.layers, layout.blocks, layout.heads, layout.block_tokens, layout.head_dim) == (layers, *shape[:3], 4)
@@ -58,7 +60,7 @@ def test_a_latent_has_one_tensor() -> None:
     assert (layout.tensors, layout.heads, layout.head_dim) == (1, 1, 576)
 
 
-def test_what_no_layout_describes_is_refused() -> None:
+def test_cache_that_no_layout_describes_is_refused() -> None:
     known = views(2, (3, 2, 4, 8), blocks_outermost=False)
     with pytest.raises(LayoutMismatchError, match="strides"):
         layout_of([[replace(known[0], strides=(256, 32, 64, 4)), known[1]]], DType.FLOAT32)
@@ -66,7 +68,7 @@ def test_what_no_layout_describes_is_refused() -> None:
         layout_of([[known[0]], [replace(known[1], shape=(3, 2, 8, 8))]], DType.FLOAT32)
 
 
-def test_what_one_engine_says_the_other_reads() -> None:
+def test_transfer_params_round_trip_between_engines() -> None:
     source = Source("engine", ("10.0.0.1:4711",), R)
     params = build_response_params(source, [3, 4])
     assert source_of(params) == source
@@ -79,7 +81,7 @@ def test_what_one_engine_says_the_other_reads() -> None:
     assert get_transfer_id(params, R) is None
 
 
-def test_each_rank_asks_the_one_with_the_same_heads() -> None:
+def test_transfer_params_carry_the_address_of_each_rank() -> None:
     source = Source("engine", ("10.0.0.1:4711", "10.0.0.1:4712"), R)
     params = build_response_params(source, [3, 4])
     assert source_of(params) == source
@@ -88,7 +90,7 @@ def test_each_rank_asks_the_one_with_the_same_heads() -> None:
             source_of(params | {"remote_other_ranks": wrong})
 
 
-def test_ranks_have_daemons_of_their_own() -> None:
+def test_each_rank_has_its_own_sidecar_settings() -> None:
     assert settings_of({"socket_dir": "/run/a"}).socket_dir == Path("/run/a")
     both = {"socket_dir": "/run/a-{rank}", "store_dir": "/run/{rank}/store", "listen": "10.0.0.1:4711"}
     second = settings_of(both, ranks=2).of_rank(1)
@@ -98,7 +100,7 @@ def test_ranks_have_daemons_of_their_own() -> None:
         settings_of(both | {"store_dir": "/run/a"}, ranks=2)
 
 
-def test_both_engines_may_be_asked_at_once() -> None:
+def test_concurrent_dispatch_uses_one_transfer_id_for_both_engines() -> None:
     params = {"transfer_id": "x", "remote_engine_id": "engine", "remote_host": "10.0.0.1", "remote_port": 4711}
     source = source_of(params | {"do_remote_prefill": True})
     assert source is not None

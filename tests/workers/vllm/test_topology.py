@@ -73,7 +73,7 @@ def test_router_predicts_pipelines_but_not_data_parallel_ranks():
 
 
 @pytest.mark.parametrize(("is_external", "dp_rank", "local_rank"), [(False, 5, 3), (True, None, 1)])
-def test_dense_data_parallel_engine_on_a_second_node(is_external, dp_rank, local_rank):
+def test_dense_data_parallel_engine_on_a_second_node_finds_its_local_rank(is_external, dp_rank, local_rank):
     parallel = SimpleNamespace(
         tensor_parallel_size=2,
         pipeline_parallel_size=1,

@@ -55,7 +55,7 @@ async def _hands_off(source: LocalDaemon, target: LocalDaemon, prefill: Worker, 
     assert np.array_equal(decode.tokens(theirs, 9), prefill.tokens(blocks, 9))
 
 
-async def test_announcements_that_overtake_the_opening_wait_for_it(
+async def test_announcements_that_arrive_before_their_push_opens_are_kept(
     daemons: tuple[LocalDaemon, LocalDaemon], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announced, "EARLY_SECONDS", 60.0)
@@ -73,7 +73,7 @@ async def test_announcements_that_overtake_the_opening_wait_for_it(
         assert np.array_equal(decode.tokens(await decode.await_grant(ticket), 9), prefill.tokens(blocks, 9))
 
 
-async def test_what_a_hostile_worker_rings_fails_at_most_its_own_push(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_hostile_announcements_fail_at_most_their_own_push(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
     source, target = daemons
     async with Worker(source.socket_dir, worker_info()) as prefill, Worker(target.socket_dir, worker_info()) as decode:
         ticket = await target.open_grant("r", 9)
@@ -93,7 +93,7 @@ async def test_what_a_hostile_worker_rings_fails_at_most_its_own_push(daemons: t
             await prefill.call(api.PUSH, PushOpen(500, S, await target.open_grant("r2", 9)))
 
 
-async def test_a_ring_that_counts_what_cannot_be_ends_the_attachment_and_the_next_worker_is_served(
+async def test_corrupt_ring_ends_the_attachment_and_the_next_worker_is_served(
     daemons: tuple[LocalDaemon, LocalDaemon],
 ) -> None:
     source, target = daemons
@@ -120,7 +120,7 @@ async def test_a_ring_that_counts_what_cannot_be_ends_the_attachment_and_the_nex
             await _hands_off(source, target, prefill, decode, "next")
 
 
-async def test_the_memory_of_an_attachment_is_not_given_to_the_one_before(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_new_attachment_does_not_share_memory_with_the_previous_one(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
     source, _ = daemons
     async with Worker(source.socket_dir, worker_info()) as first:
         number = first.attached.attachment

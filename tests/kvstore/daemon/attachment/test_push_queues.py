@@ -116,7 +116,7 @@ NEARLY_VALID = st.builds(pages, st.just(1), st.integers(0, 4), st.integers(0, 3)
 
 @given(st.lists(ANY_RECORD | NEARLY_VALID, max_size=30))
 @example([pages(1, 1, 2, 5, 3)])
-def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Announcement]) -> None:
+def test_valid_push_gets_its_announcements_whatever_else_is_in_the_ring(records: list[Announcement]) -> None:
     announced = PushQueues(LAYERS)
     mine = 2**40
     announced.expect(1, GRANT)
@@ -150,7 +150,7 @@ def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Ann
         (pages(1)._replace(reserved=1), "reserved"),
     ],
 )
-def test_nonsense_fails_its_push_by_name_and_what_waited_of_it_is_not_handed_off(record: Announcement, why: str) -> None:
+def test_invalid_record_fails_its_push_and_drops_its_queued_pages(record: Announcement, why: str) -> None:
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([pages(1), record, pages(1, 1), last(1)], 0.0)
@@ -160,7 +160,7 @@ def test_nonsense_fails_its_push_by_name_and_what_waited_of_it_is_not_handed_off
     assert announced.dropped == 3
 
 
-def test_pages_after_the_last_ones_are_nonsense() -> None:
+def test_record_after_the_final_one_is_a_protocol_error() -> None:
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([last(1), pages(1)], 0.0)
@@ -168,7 +168,7 @@ def test_pages_after_the_last_ones_are_nonsense() -> None:
         announced.first(1)
 
 
-def test_a_push_that_runs_too_far_ahead_is_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_push_with_too_many_queued_records_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announced_module, "MAX_WAITING", 3)
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
@@ -180,7 +180,7 @@ def test_a_push_that_runs_too_far_ahead_is_failed(monkeypatch: pytest.MonkeyPatc
         announced.first(1)
 
 
-def test_what_no_push_takes_is_kept_for_a_bounded_while_then_counted_and_its_push_cannot_open() -> None:
+def test_unclaimed_records_expire_are_counted_and_keep_their_push_from_opening() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1), pages(2)], 10.0)
     announced.expire(10.0 + EARLY_SECONDS - 0.1)
@@ -195,7 +195,7 @@ def test_what_no_push_takes_is_kept_for_a_bounded_while_then_counted_and_its_pus
     assert len(spans(announced, 1)) == 1
 
 
-def test_early_announcements_are_bounded_and_the_oldest_push_gives_way() -> None:
+def test_early_announcements_are_bounded_by_dropping_the_oldest_push() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1)] * 10, 0.0)
     announced.take([pages(2)] * (MAX_EARLY - 10 + 1), 0.0)

@@ -79,7 +79,7 @@ async def test_a_peer_fills_the_blocks_that_the_engine_chose(ends: Ends) -> None
     await eventually(lambda: all_free(ends.daemon), "free")
 
 
-async def test_layers_are_counted_as_they_come(ends: Ends) -> None:
+async def test_layers_are_counted_as_they_arrive(ends: Ends) -> None:
     tickets = ends.receive(cached=POOL.block_tokens)
     ticket = await anext(tickets)
     wanted = AwaitGrant(ticket.grant.grant, ticket.grant.epoch)
@@ -100,7 +100,7 @@ async def test_layers_are_counted_as_they_come(ends: Ends) -> None:
         await anext(late)
 
 
-async def test_the_stream_ends_with_what_ends_the_grant(ends: Ends) -> None:
+async def test_stream_ends_with_the_error_that_ends_the_grant(ends: Ends) -> None:
     tickets = ends.receive()
     await anext(tickets)
     waiting = asyncio.ensure_future(anext(tickets))
@@ -114,7 +114,7 @@ async def test_the_stream_ends_with_what_ends_the_grant(ends: Ends) -> None:
         await anext(late)
 
 
-async def test_blocks_that_a_peer_may_write_are_nobody_elses(ends: Ends) -> None:
+async def test_blocks_that_a_peer_may_write_cannot_be_granted_again(ends: Ends) -> None:
     tickets = ends.receive()
     await anext(tickets)
     wanted = Receive(RequestId("other"), POOL.block_tokens, TARGET[:1], 0, 10.0)
@@ -125,7 +125,7 @@ async def test_blocks_that_a_peer_may_write_are_nobody_elses(ends: Ends) -> None
 
 
 @pytest.mark.parametrize("blocks", [(8, 8), (POOL.blocks, 8)])
-async def test_blocks_that_cannot_be_are_refused_also_where_nothing_is_owed(ends: Ends, blocks: tuple[int, int]) -> None:
+async def test_invalid_blocks_are_refused_even_if_the_prompt_is_fully_cached(ends: Ends, blocks: tuple[int, int]) -> None:
     tickets = ends.receive(tuple(map(BlockId, blocks)), cached=POOL.block_tokens)
     with pytest.raises(ProtocolError, match="a block twice, or one outside the pool"):
         await anext(tickets)
@@ -142,7 +142,7 @@ async def test_an_engine_with_more_blocks_than_fit_is_refused(tmp_path: Path) ->
         await daemon.close()
 
 
-async def test_an_engine_that_gives_blocks_out_inherits_none_that_are_cached(tmp_path: Path) -> None:
+async def test_engine_that_manages_its_blocks_inherits_no_cached_ones(tmp_path: Path) -> None:
     keys = (BlockKey(b"k" * 16),)
     owner = OwnerId("o")
     async with directory_server(tmp_path / "directory.sock"):

@@ -66,7 +66,7 @@ async def pair(tmp_path: FilePath) -> AsyncIterator[Pair[LocalDaemon]]:
 
 @pytest.mark.parametrize(("policy", "path"), [("auto", Path.SHM), ("shm", Path.SHM), ("tcp", Path.TCP)])
 @pytest.mark.parametrize("target_block_tokens", [4, 8])
-async def test_pages_arrive_equal_by_the_path_asked_for(
+async def test_pages_arrive_intact_over_the_requested_path(
     tmp_path: FilePath, policy: str, path: Path, target_block_tokens: int
 ) -> None:
     tokens = 19
@@ -100,7 +100,7 @@ async def test_pages_arrive_equal_by_the_path_asked_for(
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
-async def test_a_byte_that_changes_on_the_way_is_never_decoded(tmp_path: FilePath, path: Path) -> None:
+async def test_a_byte_that_is_corrupted_in_transit_is_never_decoded(tmp_path: FilePath, path: Path) -> None:
     tokens = 19
     owner = OwnerId("s")
     async with (
@@ -136,7 +136,7 @@ async def test_a_byte_that_changes_on_the_way_is_never_decoded(tmp_path: FilePat
             assert await all_free(pair.target)
 
 
-async def test_a_cached_prefix_stays_where_it_is_and_only_the_rest_travels(pair: Pair[LocalDaemon]) -> None:
+async def test_only_the_blocks_after_a_cached_prefix_are_transferred(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -174,7 +174,7 @@ async def test_cached_blocks_outlive_the_worker_but_not_a_change_of_model(pair: 
         assert ticket.fingerprint.revision == "r2"
 
 
-async def test_only_who_had_the_engine_for_itself_says_how_fast_it_computes(pair: Pair[LocalDaemon]) -> None:
+async def test_queued_prefill_does_not_affect_the_compute_estimate(pair: Pair[LocalDaemon]) -> None:
     pace = pair.source.node.costs
     async with Worker(pair.source.socket_dir, worker_info()) as worker:
         unknown = pace.computing()
@@ -186,7 +186,7 @@ async def test_only_who_had_the_engine_for_itself_says_how_fast_it_computes(pair
         assert pace.computing() == alone, "it had to wait for the other one"
 
 
-async def test_a_worker_s_death_frees_its_blocks_fails_its_grants_and_is_announced(pair: Pair[LocalDaemon]) -> None:
+async def test_worker_death_frees_its_blocks_fails_its_grants_and_is_announced(pair: Pair[LocalDaemon]) -> None:
     code = (
         "import asyncio, sys; from pathlib import Path; from kvferry.types import OwnerId\n"
         "from tests.support.daemons import Worker, worker_info\n"
@@ -220,7 +220,7 @@ async def test_a_worker_s_death_frees_its_blocks_fails_its_grants_and_is_announc
         await pair.target.open_grant("r2", 4)
 
 
-async def test_a_grant_that_nobody_uses_is_swept_and_who_awaits_it_is_told(pair: Pair[LocalDaemon]) -> None:
+async def test_unused_grant_expires_and_its_waiter_gets_the_error(pair: Pair[LocalDaemon]) -> None:
     async with Worker(pair.target.socket_dir, worker_info()) as decode:
         ticket = await pair.target.open_grant("r", 9, seconds=0.3)
         with pytest.raises(DeadlineExceededError, match="deadline has passed"):
@@ -228,7 +228,7 @@ async def test_a_grant_that_nobody_uses_is_swept_and_who_awaits_it_is_told(pair:
         assert await all_free(pair.target)
 
 
-async def test_a_revoked_grant_is_over_for_everybody_and_revoking_it_again_is_fine(pair: Pair[LocalDaemon]) -> None:
+async def test_revoking_a_grant_ends_it_for_all_and_is_idempotent(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -251,7 +251,7 @@ async def test_a_revoked_grant_is_over_for_everybody_and_revoking_it_again_is_fi
         assert await all_free(pair.target)
 
 
-async def test_cancelling_who_awaits_loses_nothing(pair: Pair[LocalDaemon]) -> None:
+async def test_cancelling_a_waiter_does_not_affect_the_grant(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -265,7 +265,7 @@ async def test_cancelling_who_awaits_loses_nothing(pair: Pair[LocalDaemon]) -> N
         assert await decode.await_grant(ticket) == ticket.grant.blocks
 
 
-async def test_giving_a_push_up_fails_the_grant_and_frees_both_sides(pair: Pair[LocalDaemon]) -> None:
+async def test_aborting_a_push_fails_the_grant_and_frees_both_sides(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -283,7 +283,7 @@ async def test_giving_a_push_up_fails_the_grant_and_frees_both_sides(pair: Pair[
         await eventually(lambda: all_free(pair.target), "free", 8.0)
 
 
-async def test_blocks_let_go_under_a_push_are_free_only_after_it(pair: Pair[LocalDaemon]) -> None:
+async def test_blocks_released_during_a_push_are_freed_only_after_it(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()),
@@ -301,7 +301,7 @@ async def test_blocks_let_go_under_a_push_are_free_only_after_it(pair: Pair[Loca
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
-async def test_a_target_killed_under_a_push_fails_it_and_the_restarted_one_serves(path: str, tmp_path: FilePath) -> None:
+async def test_target_killed_during_a_push_fails_it_and_serves_after_its_restart(path: str, tmp_path: FilePath) -> None:
     async with processes(tmp_path, f"--path={path}") as pair, Worker(pair.source.socket_dir, worker_info()) as prefill:
         async with Worker(pair.target.socket_dir, worker_info()):
             ticket = await pair.target.open_grant("r", 9)
@@ -326,7 +326,7 @@ async def test_a_target_killed_under_a_push_fails_it_and_the_restarted_one_serve
                 assert await decode.await_grant(again) == again.grant.blocks
 
 
-async def test_pages_that_would_not_fit_or_mean_something_else_are_refused_with_every_difference(pair: Pair[LocalDaemon]) -> None:
+async def test_incompatible_pages_are_refused_with_every_difference(pair: Pair[LocalDaemon]) -> None:
     async with Worker(pair.source.socket_dir, worker_info()) as prefill:
         await prefill.acquire(OwnerId("s"), 3)
         wide = replace(LAYOUT, heads=4)
@@ -342,7 +342,7 @@ async def test_pages_that_would_not_fit_or_mean_something_else_are_refused_with_
                 await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
 
 
-async def test_what_a_daemon_refuses_at_attaching_and_granting(pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_attachments_and_grants_are_refused(pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture) -> None:
     daemon = pair.target
     huge = replace(LAYOUT, block_tokens=4096)
     with pytest.raises(MemoryUnavailableError, match=r"65536 bytes.*1572864.*--pool-bytes"):

@@ -187,7 +187,7 @@ async def world() -> AsyncIterator[World]:
     assert bells.join(30.0)
 
 
-async def test_a_lease_that_nobody_renews_is_over_and_its_blocks_are_free_when_nobody_reads_them(world: World) -> None:
+async def test_unrenewed_lease_expires_and_frees_its_blocks_once_reads_have_ended(world: World) -> None:
     clock = cast("ManualClock", world.pushes.clock)
     world.store.seal(OWNER, world.store.blocks_of(OWNER), KEYS)
     world.store.release(OWNER)
@@ -225,7 +225,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_only_owed_pages_are_announced_and_the_report_comes_back(world: World) -> None:
+async def test_only_granted_pages_are_announced_and_the_report_is_returned(world: World) -> None:
     world.engine.handoff.room.set()
     spans = [PagesReady(0, 1, 0, 4), PagesReady(0, 1, 2, 4), PagesReady(1, 1, 8, 100)]
     assert await world.carry(*spans, None) == REPORT
@@ -237,7 +237,7 @@ async def test_only_owed_pages_are_announced_and_the_report_comes_back(world: Wo
     assert world.store.counts().free == LAYOUT.blocks
 
 
-async def test_what_is_sent_is_its_namespace_s_also_where_stored_blocks_are_read(world: World) -> None:
+async def test_sent_bytes_count_for_their_namespace_also_in_store_reads(world: World) -> None:
     acme = Namespace("acme")
     owner = OwnerId("acme's")
     reader = OwnerId("neighbour")
@@ -257,7 +257,7 @@ async def test_what_is_sent_is_its_namespace_s_also_where_stored_blocks_are_read
     assert sent == [(REPORT.request, acme, REPORT.bytes)] * 2
 
 
-async def test_a_full_hand_off_is_asked_again_and_holds_up_no_other(world: World) -> None:
+async def test_hand_off_with_a_full_queue_is_retried_and_delays_no_other(world: World) -> None:
     full = world.engine.handoff
     spans = [PagesReady(1, 1, 4, 6), PagesReady(0, 1, 4, 6)]
     push = world.carry(*spans, None)
@@ -274,7 +274,7 @@ async def test_a_full_hand_off_is_asked_again_and_holds_up_no_other(world: World
 
 
 @pytest.mark.parametrize("how", ["cancel", "release", "worker_left", "engine", "nonsense", "doorbell"])
-async def test_however_a_push_ends_its_blocks_are_free_only_when_it_is_quiet(world: World, how: str) -> None:
+async def test_blocks_of_an_ended_push_are_freed_only_once_it_has_quiesced(world: World, how: str) -> None:
     world.engine.handoff.room.set()
     push = world.carry(PagesReady(0, 1, 4, 6))
     await until(lambda: world.engine.handoff.taken)
@@ -316,7 +316,7 @@ async def test_however_a_push_ends_its_blocks_are_free_only_when_it_is_quiet(wor
     ("failure", "raised"),
     [(PeerUnavailableError("no", where=Where(path=Path.SHM)), PeerUnavailableError), (OSError("x"), OSError)],
 )
-async def test_a_hand_off_that_does_not_open_is_recorded_and_holds_nothing(
+async def test_a_hand_off_that_fails_to_open_is_recorded_and_holds_nothing(
     world: World, failure: Exception, raised: type[Exception]
 ) -> None:
     world.engine.failure = failure
@@ -330,7 +330,7 @@ async def test_a_hand_off_that_does_not_open_is_recorded_and_holds_nothing(
     assert world.store.counts().free == LAYOUT.blocks
 
 
-async def test_what_no_correct_worker_opens(world: World) -> None:
+async def test_invalid_pushes_are_refused(world: World) -> None:
     with pytest.raises(ProtocolError, match="holds 0 blocks"):
         await world.carry(None, owner=OwnerId("nobody"))
     push = world.carry()
@@ -370,7 +370,7 @@ class Restless:
         return False
 
 
-async def test_nonsense_fails_its_push_and_the_next_one_goes_well(world: World) -> None:
+async def test_invalid_record_fails_its_push_but_not_the_next_one(world: World) -> None:
     for span in (
         PagesReady(2, 1, 0, 10),
         PagesReady(0, 3, 0, 10),
@@ -390,7 +390,7 @@ async def test_nonsense_fails_its_push_and_the_next_one_goes_well(world: World) 
     assert world.broken == []
 
 
-async def test_a_broken_doorbell_is_told_once_and_opens_nothing_more(world: World) -> None:
+async def test_broken_doorbell_is_reported_once_and_opens_no_more_pushes(world: World) -> None:
     assert world.bells.descriptors is not None
     os.pwrite(world.bells.descriptors[0], b"\xff" * 8, 64)
     os.eventfd_write(world.bells.descriptors[1], 1)
@@ -422,7 +422,7 @@ async def test_records_are_bounded_and_newest_first(world: World) -> None:
 
 
 @pytest.mark.parametrize("bound", ["_MAX_IN_FLIGHT", "_MAX_PER_PEER"])
-async def test_at_the_bound_no_hand_off_is_begun_until_one_has_ended(
+async def test_hand_offs_are_refused_at_the_limit_until_one_ends(
     world: World, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
     monkeypatch.setattr(pushes_module, bound, 1)
@@ -457,7 +457,7 @@ async def test_a_silent_peer_holds_up_no_hand_offs_to_others(world: World) -> No
     assert await asyncio.gather(*waiting) == [REPORT] * len(waiting)
 
 
-async def test_many_silent_peers_hold_up_no_hand_offs_to_those_that_are_linked(world: World) -> None:
+async def test_many_silent_peers_do_not_delay_hand_offs_to_connected_ones(world: World) -> None:
     answers = threading.Event()
     world.engine.handoff.room.set()
     world.store.seal(OWNER, world.store.blocks_of(OWNER), KEYS)
@@ -479,7 +479,7 @@ async def test_many_silent_peers_hold_up_no_hand_offs_to_those_that_are_linked(w
     assert await asyncio.gather(*waiting) == [REPORT] * len(waiting)
 
 
-async def test_giving_up_twice_ends_once(world: World) -> None:
+async def test_aborting_twice_ends_the_push_once(world: World) -> None:
     push = world.carry()
     await turns()
     world.pushes.worker_left(CancelledByCallerError("first"))

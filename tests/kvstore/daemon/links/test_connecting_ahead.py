@@ -32,7 +32,7 @@ def make_pool(role, tp_rank=0, tp_size=1, num_heads=2, fingerprint=FINGERPRINT):
     return RankPool(role, Ticket(NO_GRANT, None, None, layout, fingerprint))
 
 
-def test_links_ahead_are_those_that_hand_offs_use():
+def test_hand_offs_use_the_links_that_were_opened_in_advance():
     for num_heads, num_sources, num_targets in itertools.product((1, 2, 4, 8), repeat=3):
         sources = [make_pool(Role.PREFILL, rank, num_sources, num_heads) for rank in range(num_sources)]
         for rank in range(num_targets):

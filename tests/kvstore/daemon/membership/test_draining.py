@@ -77,7 +77,7 @@ async def store(worker: Worker, owner: str, keys: list[BlockKey], seed: int) -> 
     return pages
 
 
-async def test_what_is_stored_is_found_at_the_successor(tmp_path: FilePath) -> None:
+async def test_stored_blocks_are_found_at_the_successor_after_a_drain(tmp_path: FilePath) -> None:
     branch = [*KEYS[:2], *KEYS[8:11]]
     async with (
         daemons(tmp_path, "old", "other", "new") as (_, (old, other, new)),
@@ -101,7 +101,7 @@ async def test_what_is_stored_is_found_at_the_successor(tmp_path: FilePath) -> N
             assert np.array_equal(moved[:, :, :4], known)
 
 
-async def test_a_directory_that_was_silent_once_costs_no_block(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_directory_timeout_loses_no_block(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     listed = GrpcDirectory.nodes
     silent = ["once"]
 
@@ -143,7 +143,7 @@ async def test_a_prompt_that_finds_no_room_does_not_stop_the_others(tmp_path: Fi
         assert "promised to others" in done.why
 
 
-async def test_what_runs_ends_and_nothing_new_comes(tmp_path: FilePath) -> None:
+async def test_draining_node_finishes_its_work_and_accepts_no_more(tmp_path: FilePath) -> None:
     async with (
         daemons(tmp_path, "p", "d") as (directory, (prefill, decode)),
         Worker(prefill.socket_dir, worker_info(Role.PREFILL)) as source,
@@ -173,7 +173,7 @@ async def test_what_runs_ends_and_nothing_new_comes(tmp_path: FilePath) -> None:
             assert "no other node" in (await task).why
 
 
-async def test_a_node_leaves_when_its_time_is_over_whatever_runs(tmp_path: FilePath) -> None:
+async def test_node_stops_at_the_drain_deadline_even_with_running_work(tmp_path: FilePath) -> None:
     async with daemons(tmp_path, "n") as (_, (daemon,)), Worker(daemon.socket_dir, worker_info()) as worker:
         await worker.acquire(OwnerId("s"), 3)
         patient = asyncio.create_task(drain(daemon, 1000))
@@ -186,7 +186,7 @@ async def test_a_node_leaves_when_its_time_is_over_whatever_runs(tmp_path: FileP
         assert (await patient).holders == 1
 
 
-async def test_blocks_are_taken_from_a_listed_node_that_drains_and_from_nobody_else(tmp_path: FilePath) -> None:
+async def test_blocks_are_accepted_only_from_a_listed_node_that_is_draining(tmp_path: FilePath) -> None:
     async with (
         daemons(tmp_path, "a", "b") as (directory, (stranger, daemon)),
         Worker(stranger.socket_dir, worker_info()),
@@ -211,7 +211,7 @@ async def test_blocks_are_taken_from_a_listed_node_that_drains_and_from_nobody_e
         assert (await worker.acquire(OwnerId("x"), 2, KEYS[:2])).cached_blocks == 0, "what was never written is not stored"
 
 
-async def test_a_drained_process_hands_over_withdraws_and_ends_well(tmp_path: FilePath) -> None:
+async def test_drained_process_migrates_its_blocks_deregisters_and_exits_cleanly(tmp_path: FilePath) -> None:
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory:
         old, new = (Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp") for name in ("old", "new"))

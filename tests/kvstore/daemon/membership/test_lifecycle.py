@@ -33,7 +33,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_it_leaves_once_it_had_nothing_to_do_for_a_while_or_its_time_is_over(steps: list[tuple[str, float]]) -> None:
+def test_draining_node_stops_once_it_is_idle_or_at_its_deadline(steps: list[tuple[str, float]]) -> None:
     life = Lifecycle()
     now = 0.0
     has_worker = False
@@ -64,7 +64,7 @@ def test_it_leaves_once_it_had_nothing_to_do_for_a_while_or_its_time_is_over(ste
 
 
 @given(st.lists(st.sampled_from(NodeEvent), max_size=12))
-def test_what_the_table_does_not_have_is_refused_and_changes_nothing(events: list[NodeEvent]) -> None:
+def test_invalid_transition_is_refused_and_changes_nothing(events: list[NodeEvent]) -> None:
     life: Any = Lifecycle()
     for event in events:
         before = life.state
@@ -77,13 +77,13 @@ def test_what_the_table_does_not_have_is_refused_and_changes_nothing(events: lis
         assert life.state is (before if target is None else target)
 
 
-def test_nobody_comes_back_from_leaving() -> None:
+def test_a_draining_node_never_becomes_ready_again() -> None:
     leaving = {NodeState.DRAINING, NodeState.STOPPED}
     assert all(target in leaving for (state, _), target in TRANSITIONS.items() if state in leaving)
     assert {state for state, _ in TRANSITIONS} == set(NodeState)
 
 
-async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_left() -> None:
+async def test_worker_is_refused_if_the_node_stops_while_it_attaches() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1)
     ending = threading.Event()
 

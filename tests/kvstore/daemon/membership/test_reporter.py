@@ -76,7 +76,7 @@ async def running(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     await asyncio.gather(made.task, return_exceptions=True)
 
 
-async def test_only_changes_are_told(running: Running) -> None:
+async def test_only_changes_are_reported(running: Running) -> None:
     directory = running.directory
     await directory.announce(NODE, 60)
     running.store(ONE)
@@ -91,7 +91,7 @@ async def test_only_changes_are_told(running: Running) -> None:
     assert (await running.located(ONE), await running.located(OTHER)) == (3, 5)
 
 
-async def test_a_node_that_is_listed_late_is_known_soon(running: Running) -> None:
+async def test_node_that_is_listed_late_reports_its_blocks_promptly(running: Running) -> None:
     running.store(ONE)
     await running.until(lambda: len(running.directory.reports) > 4)
     assert await running.located(ONE) == 0
@@ -101,7 +101,7 @@ async def test_a_node_that_is_listed_late_is_known_soon(running: Running) -> Non
     assert await running.located(ONE) == 5
 
 
-async def test_a_directory_that_is_down_is_told_of_once_and_one_that_forgot_gets_all(
+async def test_directory_outage_is_logged_once_and_an_emptied_directory_gets_a_full_report(
     running: Running, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -123,7 +123,7 @@ async def test_a_directory_that_is_down_is_told_of_once_and_one_that_forgot_gets
     assert [record.message[:13] for record in caplog.records] == ["cannot report", "inventory rep"]
 
 
-async def test_another_pool_is_another_inventory(running: Running) -> None:
+async def test_new_pool_replaces_the_reported_inventory(running: Running) -> None:
     await running.directory.announce(NODE, 60)
     running.store(ONE)
     await running.until(lambda: any(one.stored for one in running.directory.reports))

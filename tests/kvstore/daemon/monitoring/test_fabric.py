@@ -28,7 +28,7 @@ from tests.transfer.verbs.rdma_machine import add_device, write
         ({"ack_timeouts": 90, "carrier_changes": 2}, Cause.FLAPPING),
     ],
 )
-def test_classify(counts, cause):
+def test_counters_are_classified_by_cause(counts, cause):
     assert classify({Signal.SENT_PACKETS: 10**6} | {Signal(name): count for name, count in counts.items()}).cause is cause
 
 

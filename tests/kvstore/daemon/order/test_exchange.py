@@ -82,7 +82,7 @@ def delete(order, heads):
         order.record(order.deletes, head, order.clock.stamp(), next(order.origins))
 
 
-async def test_news_reach_all_after_their_origin_has_died(fleet):
+async def test_changes_reach_all_peers_after_their_origin_has_died(fleet):
     def has_all(order):
         return len(order.floors) == 5 and all(map(order.find_change, HEADS[:30]))
 

@@ -92,7 +92,7 @@ def all_free(store: Store) -> bool:
     return store.counts().free == LAYOUT.blocks
 
 
-def test_a_grant_holds_its_blocks_until_it_is_adopted_and_then_by_the_worker_s_life(world: World) -> None:
+def test_grant_holds_its_blocks_until_the_worker_adopts_them(world: World) -> None:
     grant = world.open(tokens=6)
     assert (len(grant.blocks), grant.cached_tokens) == (2, 0)
     assert world.store.counts() == PoolCounts(free=6, owned=2, leased=0, quarantined=0)
@@ -114,21 +114,21 @@ def verifying(world: World, verify: Verify) -> Store:
     return Store(LAYOUT, FINGERPRINT, GrantNumbers(Random(1)), world.clock, world.windows, REGION, world.settled.append, verify)
 
 
-def test_whoever_does_not_tell_the_writer_of_checksums_is_owed_none(world: World) -> None:
+def test_router_without_checksum_support_gets_a_grant_without_checksums(world: World) -> None:
     """A router from before them: its hand-offs would wait for checksums until their deadline."""
     store = verifying(world, Verify.SAMPLED)
     old, new = (OpenGrant(RequestId(name), 6, (), 10.0, keeps_checksums=name == "new") for name in ("old", "new"))
     assert (store.open_grant(old).checksum_every, store.open_grant(new).checksum_every) == (0, CHECKSUM_EVERY[Verify.SAMPLED])
 
 
-def test_where_all_pages_are_compared_such_a_router_gets_no_grant(world: World) -> None:
+def test_full_verification_refuses_a_router_without_checksum_support(world: World) -> None:
     store = verifying(world, Verify.FULL)
     with pytest.raises(VersionMismatchError, match="verify=full"):
         store.open_grant(OpenGrant(RequestId("old"), 6, (), 10.0, keeps_checksums=False))
     assert all_free(store)
 
 
-def test_grants_have_ids_and_epochs_of_their_own(world: World) -> None:
+def test_each_grant_has_its_own_id_and_epoch(world: World) -> None:
     first = world.open("a")
     second = world.open("b")
     assert first.grant != second.grant
@@ -139,7 +139,7 @@ def test_grants_have_ids_and_epochs_of_their_own(world: World) -> None:
     assert world.settled == []
 
 
-def test_a_cached_prefix_is_shared_and_not_owed(world: World) -> None:
+def test_a_cached_prefix_is_shared_and_not_transferred(world: World) -> None:
     owner = OwnerId("w/prefill")
     blocks = world.store.acquire(owner, (), 2).blocks
     world.store.seal(owner, blocks, KEYS[:2])
@@ -150,7 +150,7 @@ def test_a_cached_prefix_is_shared_and_not_owed(world: World) -> None:
     assert world.store.adopt(grant.grant, grant.epoch) == grant.blocks
 
 
-def test_blocks_that_may_lack_what_a_window_does_not_see_are_not_shared() -> None:
+def test_blocks_that_may_lack_pages_outside_a_sliding_window_are_not_shared() -> None:
     """A shorter prompt would look at pages that no hand-off has brought."""
     clock = ManualClock(100.0)
     layout = replace(LAYOUT, windows=(0, 4))
@@ -168,7 +168,7 @@ def test_a_partly_filled_last_block_is_never_a_shared_one(world: World) -> None:
     assert grant.cached_tokens == 4
 
 
-def test_a_prompt_that_is_all_cached_is_complete_at_once(world: World) -> None:
+def test_a_fully_cached_prompt_is_complete_at_once(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     grant = world.open(tokens=8, keys=KEYS[:2])
@@ -176,7 +176,7 @@ def test_a_prompt_that_is_all_cached_is_complete_at_once(world: World) -> None:
     assert world.store.adopt(grant.grant, grant.epoch) == grant.blocks
 
 
-def test_one_request_does_not_hold_twice_and_a_failed_opening_holds_nothing(world: World) -> None:
+def test_a_request_holds_one_grant_and_a_failed_open_holds_nothing(world: World) -> None:
     grant = world.open("r")
     with pytest.raises(ProtocolError, match="holds blocks already"):
         world.open("r")
@@ -200,7 +200,7 @@ def bytes_of(grant: Grant) -> set[int]:
     return found
 
 
-def test_a_grant_s_window_is_what_its_writer_owes_from_its_opening_to_its_last_page(world: World) -> None:
+def test_write_window_covers_the_uncached_pages_until_the_last_one_arrives(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 1).blocks, KEYS[:1])
     grant = world.open(tokens=9, keys=KEYS[:1])
@@ -213,14 +213,14 @@ def test_a_grant_s_window_is_what_its_writer_owes_from_its_opening_to_its_last_p
     assert world.windows.closed == [grant.grant]
 
 
-def test_a_prompt_that_is_all_cached_opens_no_window(world: World) -> None:
+def test_a_fully_cached_prompt_opens_no_window(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     world.open(tokens=8, keys=KEYS[:2])
     assert world.windows.open == {}
 
 
-def test_a_grant_is_not_complete_before_its_window_is_quiet(world: World) -> None:
+def test_a_grant_is_not_complete_before_its_window_has_quiesced(world: World) -> None:
     world.windows.landing = True
     grant = world.open()
     world.arrive(grant)
@@ -256,7 +256,7 @@ ENDS = pytest.mark.parametrize("end", ["revoke", "release", "expire", "worker_le
 
 
 @ENDS
-def test_however_a_grant_ends_its_blocks_wait_for_its_window_to_be_quiet(world: World, end: str) -> None:
+def test_blocks_of_an_ended_grant_are_held_until_its_window_has_quiesced(world: World, end: str) -> None:
     world.windows.landing = True
     grant = world.open(tokens=6)
     end_it(world, grant, end)
@@ -278,19 +278,19 @@ def test_however_a_grant_ends_its_blocks_wait_for_its_window_to_be_quiet(world: 
 
 
 @ENDS
-def test_blocks_are_free_at_once_where_no_write_is_landing(world: World, end: str) -> None:
+def test_blocks_are_freed_at_once_if_no_write_is_in_flight(world: World, end: str) -> None:
     grant = world.open(tokens=6)
     end_it(world, grant, end)
     assert world.settled == [grant.grant]
     assert all_free(world.store)
 
 
-def test_revoking_what_never_was_is_fine(world: World) -> None:
+def test_revoking_an_unknown_grant_is_no_error(world: World) -> None:
     world.store.revoke(GrantId(5), Epoch(6), LOST)
     assert world.settled == []
 
 
-def test_a_grant_is_the_worker_s_only_after_its_adoption(world: World) -> None:
+def test_worker_owns_a_grant_only_after_adopting_it(world: World) -> None:
     grant = world.open()
     owner = decode_owner(grant.request)
     with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
@@ -299,7 +299,7 @@ def test_a_grant_is_the_worker_s_only_after_its_adoption(world: World) -> None:
         world.store.seal(owner, grant.blocks[:1], KEYS[:1])
 
 
-def test_a_grant_s_end_says_how_long_it_was_open(world: World) -> None:
+def test_error_of_an_expired_grant_has_the_elapsed_time(world: World) -> None:
     grant = world.open(seconds=2.5)
     world.clock.advance(2.5)
     world.store.expire()
@@ -307,14 +307,14 @@ def test_a_grant_s_end_says_how_long_it_was_open(world: World) -> None:
         world.store.adopt(grant.grant, grant.epoch)
 
 
-def test_an_endless_timeout_is_cut(world: World) -> None:
+def test_an_infinite_timeout_is_capped(world: World) -> None:
     world.open(seconds=float("inf"))
     world.clock.advance(3600)
     world.store.expire()
     assert all_free(world.store)
 
 
-def test_a_worker_s_end_frees_all_but_what_a_peer_still_reads(world: World) -> None:
+def test_worker_exit_frees_all_blocks_but_those_that_a_peer_still_reads(world: World) -> None:
     world.store.acquire(OwnerId("a/prefill"), (), 2)
     pushing = OwnerId("b/prefill")
     world.store.acquire(pushing, (), 3)
@@ -330,7 +330,7 @@ def test_a_worker_s_end_frees_all_but_what_a_peer_still_reads(world: World) -> N
     assert all_free(world.store)
 
 
-def test_a_quarantine_names_its_grant_and_is_told_when_it_begins_and_ends(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_quarantine_is_reported_with_its_grant_when_it_begins_and_ends(world: World, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "kvferry.kvstore.daemon.pools.ledger")
     quick = world.open("quick")
     world.store.revoke(quick.grant, quick.epoch, LOST)
@@ -369,7 +369,7 @@ def ask_for(seconds: float, world: World, request: str) -> None:
         world.clock.advance(0.1)
 
 
-def test_a_grant_gives_way_to_a_prompt_that_may_be_what_its_own_waits_for(world: World) -> None:
+def test_grant_is_preempted_by_a_prefill_that_it_may_be_waiting_for(world: World) -> None:
     grant = world.open("b", tokens=20)
     ask_for(DEADLOCK_SECONDS, world, "a")
     assert world.settled == []
@@ -382,7 +382,7 @@ def test_a_grant_gives_way_to_a_prompt_that_may_be_what_its_own_waits_for(world:
     assert len(world.store.acquire(prefill_owner(RequestId("a")), (), 5).blocks) == 5
 
 
-def test_who_has_waited_for_long_has_any_grant_give_way(world: World) -> None:
+def test_request_that_has_waited_long_preempts_any_grant(world: World) -> None:
     """The ids may say otherwise, where requests wait for others in an engine's queue."""
     grant = world.open("a", tokens=20)
     ask_for(3 * DEADLOCK_SECONDS, world, "b")
@@ -393,7 +393,7 @@ def test_who_has_waited_for_long_has_any_grant_give_way(world: World) -> None:
     assert grant.grant in world.settled
 
 
-def test_what_is_pinned_cannot_be_waited_for(world: World) -> None:
+def test_grant_is_preempted_if_the_other_blocks_are_pinned(world: World) -> None:
     before = prefill_owner(RequestId("before"))
     world.store.seal(before, world.store.acquire(before, (), 3).blocks, KEYS[:3])
     world.store.release(before)
@@ -408,7 +408,7 @@ def test_what_is_pinned_cannot_be_waited_for(world: World) -> None:
 
 
 @pytest.mark.parametrize("why", ["its request comes first", "pages arrived", "nobody insists"])
-def test_a_grant_stays_where_its_prompt_will_come_or_another_gives_way(world: World, why: str) -> None:
+def test_grant_is_not_preempted_unless_it_may_cause_a_deadlock(world: World, why: str) -> None:
     grant = world.open("a" if why == "its request comes first" else "c", tokens=20)
     if why == "pages arrived":
         world.arrive(grant, PagesReady(0, 1, 0, 4))

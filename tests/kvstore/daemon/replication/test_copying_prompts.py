@@ -108,7 +108,7 @@ async def test_a_moved_prompt_is_forgotten_unless_others_continue_it(
         assert (await cached(here), await cached(there)) == (0, 4)
 
 
-async def test_what_somebody_continues_while_it_is_copied_is_not_forgotten(
+async def test_prefix_that_is_extended_during_its_move_is_kept(
     tmp_path: FilePath, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (
@@ -131,7 +131,7 @@ async def test_what_somebody_continues_while_it_is_copied_is_not_forgotten(
         assert (await cached(here), await cached(there)) == (5, 4)
 
 
-async def test_what_cannot_be_copied_is_one_line(tmp_path: FilePath, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_failed_copy_is_logged_in_one_line(tmp_path: FilePath, capsys: pytest.CaptureFixture[str]) -> None:
     other_size = replace(LAYOUT, block_tokens=8)
     other_model = Fingerprint("tiny", "r2", "float32")
     async with (
@@ -176,7 +176,7 @@ async def read_by_all(there: LocalDaemon, readers: Sequence[LocalDaemon]) -> Non
     await eventually(copied, "copied")
 
 
-async def test_what_is_read_often_gets_a_copy_where_there_is_room(tmp_path: FilePath, located: list[Replica]) -> None:
+async def test_hot_prefix_is_replicated_to_a_node_with_room(tmp_path: FilePath, located: list[Replica]) -> None:
     """Three nodes come for it; the one that computes prompts and has nothing is given it before it asks."""
     names = ("source", "r1", "r2", "r3", "decode", "tight", "spare")
     async with daemons(tmp_path, PathPolicy.SHM, *names) as nodes:
@@ -201,7 +201,7 @@ async def test_what_is_read_often_gets_a_copy_where_there_is_room(tmp_path: File
             await idle.release(OwnerId("r"))
 
 
-async def test_in_warm_pools_the_copy_takes_the_place_of_what_nobody_used_again(
+async def test_replica_in_a_full_pool_evicts_only_idle_blocks(
     tmp_path: FilePath, located: list[Replica], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idle, "IDLE_SECONDS", 0.0)

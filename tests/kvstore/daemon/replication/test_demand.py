@@ -27,7 +27,7 @@ def read(demand: HotPrefixTracker, reader: str, text: str, now: float, had: int 
     return hot.keys[-1].decode() if hot else None
 
 
-def test_the_longest_prefix_that_three_reads_share_is_hot_and_then_has_to_be_read_anew() -> None:
+def test_longest_prefix_of_three_reads_becomes_hot_and_its_count_restarts() -> None:
     demand = HotPrefixTracker()
     assert read(demand, "a", "systemA", 0.0) is None
     assert read(demand, "b", "systemB1", 1.0) is None
@@ -43,13 +43,13 @@ def test_reads_are_forgotten_after_a_minute() -> None:
     assert [read(demand, reader, "abc", now) for reader, now in zip("abcd", times, strict=True)] == [None, None, None, "abc"]
 
 
-def test_a_node_that_is_busy_needs_help_sooner() -> None:
+def test_prefix_on_a_busy_node_becomes_hot_sooner() -> None:
     demand = HotPrefixTracker()
     assert read(demand, "a", "abc", 0.0, busy=True) is None, "who has read it has it"
     assert read(demand, "b", "abc", 0.0) == "abc"
 
 
-def test_what_the_readers_had_already_is_not_in_demand() -> None:
+def test_blocks_that_readers_already_had_do_not_become_hot() -> None:
     """Each goes on with another chat, and all have the system prompt."""
     demand = HotPrefixTracker()
     assert not any(read(demand, name, "system" + name * 9, 0.0, had=6) for name in "abcdefgh")
@@ -63,7 +63,7 @@ def test_what_the_readers_had_already_is_not_in_demand() -> None:
         max_size=60,
     )
 )
-def test_copies_never_move_more_than_the_reads_that_ask_for_them(
+def test_replication_never_moves_more_than_the_reads_that_cause_it(
     reads: list[tuple[str, str, int, float, bool]],
 ) -> None:
     demand = HotPrefixTracker()
@@ -82,7 +82,7 @@ def test_copies_never_move_more_than_the_reads_that_ask_for_them(
         assert copied <= moved
 
 
-def test_who_gets_a_copy_computes_prompts_of_this_model_and_has_room() -> None:
+def test_replica_target_prefills_the_same_model_and_has_room() -> None:
     listing = [
         node("both", worker=replace(WORKER, role=Role.BOTH)),
         node("decode", worker=replace(WORKER, role=Role.DECODE)),
@@ -98,7 +98,7 @@ def test_who_gets_a_copy_computes_prompts_of_this_model_and_has_room() -> None:
 
 
 @pytest.mark.parametrize(("blocks", "taker"), [(3, "empty"), (5, "empty"), (6, None)])
-def test_blocks_that_hold_something_of_use_are_no_room(blocks: int, taker: str | None) -> None:
+def test_useful_cached_blocks_do_not_count_as_room(blocks: int, taker: str | None) -> None:
     pools: list[tuple[NodeInfo, PoolCounts]] = [
         (node("cached"), PoolCounts(free=90, owned=0, leased=0, quarantined=0, cached=80)),
         (node("empty"), PoolCounts(free=20, owned=70, leased=0, quarantined=0)),

@@ -158,7 +158,7 @@ async def test_a_connection_that_outlasts_its_read_serves_the_next_one(tmp_path,
         assert (await worker.acquire(OwnerId("second"), 4, KEYS[:4])).cached_blocks == 4
 
 
-async def test_what_one_tenant_reads_takes_no_blocks_of_another(tmp_path: FilePath) -> None:
+async def test_peer_read_of_one_tenant_evicts_no_blocks_of_another(tmp_path: FilePath) -> None:
     """And it is sent as that tenant's."""
     reader = Namespace("reader")
     async with (
@@ -182,7 +182,7 @@ async def test_what_one_tenant_reads_takes_no_blocks_of_another(tmp_path: FilePa
         assert sent[reader] == 4 * LAYOUT.block_bytes
 
 
-async def test_what_a_neighbour_has_lost_since_is_computed(tmp_path: FilePath) -> None:
+async def test_blocks_that_a_peer_has_lost_are_recomputed(tmp_path: FilePath) -> None:
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
@@ -196,7 +196,7 @@ async def test_what_a_neighbour_has_lost_since_is_computed(tmp_path: FilePath) -
         assert (await here.status()).reads == (ReadCount("complete", Path.SHM, 1, 3),)
 
 
-async def test_what_is_taken_from_a_reader_meanwhile_is_computed(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocks_are_recomputed_if_the_readers_grant_is_revoked(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     lend = ReadServer.lend
 
     async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
@@ -216,7 +216,7 @@ async def test_what_is_taken_from_a_reader_meanwhile_is_computed(tmp_path: FileP
         assert missed(here, "r") == [(0, 4, MissReason.LEASE_LOST)]
 
 
-async def test_another_replica_is_read_where_one_does_not_answer(tmp_path: FilePath, caplog: pytest.LogCaptureFixture) -> None:
+async def test_another_replica_is_read_if_one_does_not_respond(tmp_path: FilePath, caplog: pytest.LogCaptureFixture) -> None:
     """Its daemon stands still, or is gone and still listed: the first request finds out, those after it do not wait."""
     async with (
         daemons(tmp_path, PathPolicy.TCP, "gone", "d", "p") as (gone, there, here),
@@ -239,7 +239,7 @@ async def test_another_replica_is_read_where_one_does_not_answer(tmp_path: FileP
         assert len([record for record in caplog.records if "pausing remote reads" in record.message]) == 1
 
 
-async def test_a_neighbour_that_hangs_is_waited_for_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """However long its blocks might take by themselves."""
     hanging = asyncio.Event()
     monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
@@ -258,7 +258,7 @@ async def test_a_neighbour_that_hangs_is_waited_for_once(tmp_path: FilePath, mon
         assert (await here.status()).reads == (ReadCount("deadline_exceeded", None, 1, 0),)
 
 
-async def test_a_neighbour_that_hangs_says_nothing_of_the_others(tmp_path: FilePath, hangs: set[str]) -> None:
+async def test_a_hung_peer_does_not_affect_the_estimates_of_others(tmp_path: FilePath, hangs: set[str]) -> None:
     """However fast the model: what is faster to read from those that answer is read at once."""
     hangs.add("hangs")
     async with (
@@ -277,7 +277,7 @@ async def test_a_neighbour_that_hangs_says_nothing_of_the_others(tmp_path: FileP
         assert (await worker.acquire(OwnerId("b"), 4, KEYS[:4])).cached_blocks == 4
 
 
-async def test_blocks_of_a_worker_that_was_killed_are_read(tmp_path: FilePath) -> None:
+async def test_blocks_of_a_killed_worker_can_still_be_read(tmp_path: FilePath) -> None:
     async with (
         daemons(tmp_path, PathPolicy.SHM, "p1", "p2") as (there, here),
         Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
@@ -296,7 +296,7 @@ async def test_blocks_of_a_worker_that_was_killed_are_read(tmp_path: FilePath) -
 
 
 @pytest.mark.parametrize("why", ["another part of the model", "no directory"])
-async def test_where_nobody_can_be_read_the_worker_computes(
+async def test_worker_computes_the_prompt_if_no_peer_can_be_read(
     tmp_path: FilePath, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout = replace(LAYOUT, heads=1, tp_size=2, tp_rank=1) if why == "another part of the model" else LAYOUT
@@ -341,7 +341,7 @@ def take_apart(here: LocalDaemon, *others: Control) -> None:
 
 
 @pytest.mark.parametrize("known", [(8, 8), (3, 8)], ids=["two replicas", "one has the first part"])
-async def test_parts_come_from_several_at_once(tmp_path: FilePath, known: tuple[int, int]) -> None:
+async def test_stripes_are_read_from_several_peers_at_once(tmp_path: FilePath, known: tuple[int, int]) -> None:
     async with (
         daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
         Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,
@@ -362,7 +362,7 @@ async def test_parts_come_from_several_at_once(tmp_path: FilePath, known: tuple[
 
 
 @pytest.mark.parametrize("hanging", ["a", "b"])
-async def test_the_part_of_one_that_hangs_comes_from_another(tmp_path: FilePath, hanging: str, hangs: set[str]) -> None:
+async def test_stripe_of_a_hung_peer_is_read_from_another(tmp_path: FilePath, hanging: str, hangs: set[str]) -> None:
     async with (
         daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
         Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,
@@ -389,7 +389,7 @@ def has_first_part_begun(store: Store) -> bool:
         return grant is not None and not store._grants.is_untouched(grant.grant, grant.epoch)
 
 
-async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the middle: some of its pages have come."""
     layout = replace(LAYOUT, layers=16, heads=8, head_dim=32, block_tokens=16)  # 512 KiB a block
     keys = [BlockKey(number.to_bytes(16, "big")) for number in range(1, 257)]

@@ -112,7 +112,7 @@ async def sent(engine: FakeEngine, *spans: PagesReady) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: CachePool, engine: FakeEngine) -> None:
+async def test_restored_blocks_are_sent_while_the_rest_is_read_from_disk(node: CachePool, engine: FakeEngine) -> None:
     halting = Halting(node, 4)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
@@ -124,9 +124,7 @@ async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: Cach
 
 
 @pytest.mark.parametrize("where", ["disk", "memory"])
-async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies(
-    node: CachePool, engine: FakeEngine, where: str
-) -> None:
+async def test_hand_offs_outrank_peer_reads_which_outrank_copies(node: CachePool, engine: FakeEngine, where: str) -> None:
     """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
     for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
         node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
@@ -138,7 +136,7 @@ async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies
         assert engine.traffic is traffic
 
 
-async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: CachePool, engine: FakeEngine) -> None:
+async def test_sent_blocks_of_a_damaged_prompt_are_discarded(node: CachePool, engine: FakeEngine) -> None:
     """And its blocks are in quarantine until nobody can read them any more."""
     halting = Halting(node, 4, whole=False)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
@@ -155,7 +153,7 @@ async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: CachePool,
 @pytest.mark.parametrize(
     ("leaves", "answer"), [("worker", BlocksRead), ("reader", asyncio.CancelledError), ("hand-off", PeerUnavailableError)]
 )
-async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
+async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
     node: CachePool, engine: FakeEngine, leaves: str, answer: type
 ) -> None:
     halting = Halting(node, 4)
@@ -177,7 +175,7 @@ async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
     assert node.last_generation.store.counts().free == BLOCKS
 
 
-async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: CachePool, engine: FakeEngine) -> None:
+async def test_start_of_a_prompt_is_kept_when_only_its_end_is_read(node: CachePool, engine: FakeEngine) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
     store = node.generation.store
     owner = OwnerId("writer")
@@ -194,7 +192,7 @@ async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: Ca
         store.release(owner)
 
 
-async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: CachePool, engine: FakeEngine) -> None:
+async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(node: CachePool, engine: FakeEngine) -> None:
     halting = Halting(node, 2)
     page = LAYOUT.block_tokens
     halting.open.set()
@@ -215,7 +213,7 @@ async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: C
     assert all_free(node)
 
 
-async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: CachePool) -> None:
+async def test_half_of_the_free_blocks_is_reserved_for_local_requests(node: CachePool) -> None:
     store = node.generation.store
     store.acquire(OwnerId("own"), (), 2)
     assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)
@@ -223,7 +221,7 @@ async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: Cac
     assert all_free(node)
 
 
-async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(node: CachePool) -> None:
+async def test_disk_that_is_slower_than_computing_is_skipped_for_a_while(node: CachePool) -> None:
     slow = Slow(node, 2)
     slow.open.set()
     lender = lending(node, slow)
@@ -239,7 +237,7 @@ async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(no
     assert [await lend(0.01) for _ in range(200)].count(2) in range(1, 20), "it is tried again"
 
 
-async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: CachePool) -> None:
+async def test_hung_disk_costs_only_part_of_the_readers_timeout(node: CachePool) -> None:
     await disk(node, 2).bring(KEYS, 0)
     async with asyncio.timeout(30):
         assert await lending(node, disk(node, 4, is_open=False)).lend(wanted(4), 0.02) == BlocksRead(2, None)
@@ -247,7 +245,7 @@ async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: CachePo
 
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
-async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: CachePool, why: str) -> None:
+async def test_no_blocks_are_restored_into_a_pool_whose_owner_is_unknown(node: CachePool, why: str) -> None:
     never = disk(node, 4)
     attendance = node.session_or_none
     assert attendance is not None

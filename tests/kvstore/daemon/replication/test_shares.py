@@ -36,7 +36,7 @@ def takes(offers: Sequence[Offer], given: Counter[int], lacking: int, computing:
 @given(offers=offered(), stored=st.integers(0, 3), computing=PACES, peers=st.integers(1, 3))
 @example(offers=[Offer(peer, 6, 0.02, near=False) for peer in (A, B, C)], stored=0, computing=0.05, peers=3)  # three stripes
 @example(offers=[Offer(A, 3, 0.01, near=True), Offer(B, 6, 0.02, near=False)], stored=1, computing=0.05, peers=2)  # two
-def test_nothing_is_faster(offers: list[Offer], stored: int, computing: float, peers: int) -> None:
+def test_no_other_striping_is_faster_than_the_plan(offers: list[Offer], stored: int, computing: float, peers: int) -> None:
     most = max((offer.blocks for offer in offers), default=0)
     ways = [takes(offers, Counter(), max(0, most - stored), computing)]
     for end in {offer.blocks for offer in offers if offer.blocks > stored}:
@@ -57,15 +57,15 @@ def test_nothing_is_faster(offers: list[Offer], stored: int, computing: float, p
     assert takes(offers, given, max(0, most - end), computing) <= min(ways) + 1e-5
 
 
-def test_a_prompt_is_divided_by_pace_and_by_who_has_what() -> None:
+def test_stripes_follow_each_peers_speed_and_blocks() -> None:
     assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 300, 0.002)], 0, 1.0, 3) == (Stripe(A, 0, 200), Stripe(B, 200, 300))
     assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 100, 0.001)], 50, 1.0, 3) == (Stripe(B, 50, 100), Stripe(A, 100, 300))
 
 
-def test_few_blocks_and_those_of_this_machine_come_from_one() -> None:
+def test_short_or_same_host_reads_use_one_peer() -> None:
     assert plan_stripes([Offer(A, 5, 0.001), Offer(B, 5, 0.001)], 0, 1.0, 3) == (Stripe(A, 0, 5),)
     assert plan_stripes([Offer(A, 500, 0.001, near=True), Offer(B, 500, 0.001, near=True)], 0, 1.0, 3) == (Stripe(A, 0, 500),)
 
 
-def test_who_is_not_known_is_read_alone() -> None:
+def test_peer_of_unknown_speed_is_read_alone() -> None:
     assert plan_stripes([Offer(A, 500, 0.001), Offer(B, 500, 0.0)], 0, 1.0, 3) == (Stripe(B, 0, 500),)

@@ -38,7 +38,9 @@ NODES = st.builds(
     listed=st.lists(NODES, unique_by=lambda info: info.address),
     blocks=st.dictionaries(st.builds(lambda info: info.address, NODES), st.integers(1, 3)),
 )
-def test_the_longest_prefix_comes_first_and_of_equals_the_nearest(listed: list[NodeInfo], blocks: dict[NodeAddress, int]) -> None:
+def test_peers_are_ordered_by_longest_prefix_and_then_by_proximity(
+    listed: list[NodeInfo], blocks: dict[NodeAddress, int]
+) -> None:
     reader = node("a")
     listing = {info.address: info for info in listed}
     found = rank_sources(reader, [Replica(address, count) for address, count in blocks.items()], listing)
@@ -61,6 +63,6 @@ def test_the_longest_prefix_comes_first_and_of_equals_the_nearest(listed: list[N
         (replace(LAYOUT, windows=(8, 0)), False),
     ],
 )
-def test_which_blocks_are_the_same(theirs: Layout, same: bool) -> None:
+def test_layouts_are_compared_by_the_content_of_their_blocks(theirs: Layout, same: bool) -> None:
     assert same_blocks(theirs, LAYOUT) == same
     assert same_blocks(LAYOUT, theirs) == same

@@ -54,7 +54,7 @@ def content(monkeypatch: pytest.MonkeyPatch) -> Content:
     return Content()
 
 
-async def test_what_makes_room_for_others_is_told(content: Content) -> None:
+async def test_evicted_blocks_are_reported(content: Content) -> None:
     assert await content.told_after(lambda: content.store(OTHER)) == set(ONE[3:])
 
     def store_and_bring_back() -> None:
@@ -66,7 +66,7 @@ async def test_what_makes_room_for_others_is_told(content: Content) -> None:
     assert not gone & {event.key for event in content.pool.changes(-1).events}, "what has come back is not gone"
 
 
-async def test_what_is_on_disk_is_not_gone(content: Content) -> None:
+async def test_block_that_is_still_on_disk_is_not_reported_as_evicted(content: Content) -> None:
     disk = DiskIndex(12)
     for key in ONE:
         disk.place(Stored(key, None), 0)
@@ -79,7 +79,7 @@ async def test_what_is_on_disk_is_not_gone(content: Content) -> None:
     assert await content.told_after(forget_one) == {ONE[4]}
 
 
-async def test_it_ends_where_nobody_can_say_what_is_gone(content: Content, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feed_ends_when_evictions_can_no_longer_be_tracked(content: Content, monkeypatch: pytest.MonkeyPatch) -> None:
     def change_pool() -> None:
         content.stored = BlockPool(8)
 

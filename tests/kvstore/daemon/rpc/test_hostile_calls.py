@@ -192,7 +192,7 @@ async def calls_that_are_none(world: Scene) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_nonsense_harms_nobody_and_is_counted(tmp_path: FilePath, seed: int) -> None:
+async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:
         target = world.target
         receiver = world.receiver
@@ -232,7 +232,7 @@ async def test_nonsense_harms_nobody_and_is_counted(tmp_path: FilePath, seed: in
         assert "Traceback" not in target.log.read_text()
 
 
-async def test_a_worker_that_only_prefills_is_asked_for_no_grant(tmp_path: FilePath) -> None:
+async def test_prefill_only_worker_refuses_grants(tmp_path: FilePath) -> None:
     async with scene(tmp_path, 0) as world:
         with pytest.raises(WrongRoleError):
             await world.source.open_grant("r", 4)

@@ -25,20 +25,20 @@ def pace(computing: float, reading: float) -> CostModel:
 
 
 @given(computing=SECONDS, reading=SECONDS)
-def test_what_has_long_been_so_is_said(computing: float, reading: float) -> None:
+def test_estimates_converge_to_steady_rates(computing: float, reading: float) -> None:
     made = pace(computing, reading)
     assert made.computing() == pytest.approx(computing)
     assert made.reading(PEER) == pytest.approx(reading)
 
 
-def test_who_was_slow_is_tried_again_some_day() -> None:
+def test_slow_peer_is_eventually_tried_again() -> None:
     slow = pace(computing=0.01, reading=0.1)
     for _ in range(200):
         slow.passed_over(PEER)
     assert slow.reading(PEER) < slow.computing()
 
 
-def test_who_is_slow_says_nothing_of_others_and_is_forgotten_when_many_come_after() -> None:
+def test_slow_peer_does_not_affect_others_and_its_estimate_is_eventually_dropped() -> None:
     slow = pace(computing=0.01, reading=0.1)
     slow.passed_over(OTHER)
     assert slow.reading(OTHER) == 0
@@ -47,7 +47,7 @@ def test_who_is_slow_says_nothing_of_others_and_is_forgotten_when_many_come_afte
     assert slow.reading(PEER) == 0
 
 
-def test_an_answer_s_blocks_say_nothing() -> None:
+def test_decoded_blocks_do_not_affect_the_compute_estimate() -> None:
     made = pace(computing=0.01, reading=0.0)
     before = made.computing()
     made.begin(WORKER, 0.0)
@@ -59,7 +59,7 @@ def test_an_answer_s_blocks_say_nothing() -> None:
     assert made.computing() == pytest.approx(before)
 
 
-def test_who_had_to_wait_for_others_says_nothing() -> None:
+def test_queued_prefill_does_not_affect_the_compute_estimate() -> None:
     made = CostModel()
     other = OwnerId("s/prefill")
     made.begin(WORKER, 0.0)
@@ -72,7 +72,7 @@ def test_who_had_to_wait_for_others_says_nothing() -> None:
     assert made.computing() > 0.1, "it had the engine for itself"
 
 
-def test_a_worker_that_came_back_does_not_go_on_with_what_the_one_before_began() -> None:
+def test_new_worker_does_not_inherit_the_timings_in_progress() -> None:
     made = pace(computing=0.01, reading=0.0)
     made.begin(WORKER, 5.1)
     made.worker_left()

@@ -152,7 +152,7 @@ async def test_no_files_are_allocated_for_an_engine_that_manages_its_blocks(worl
     assert not list(unused.iterdir())
 
 
-async def test_what_continues_a_stored_prefix_is_brought_and_nothing_stays_held(world: World) -> None:
+async def test_blocks_after_a_cached_prefix_are_restored_and_nothing_stays_held(world: World) -> None:
     content = await world.keep(5)
     assert await world.tier.bring(KEYS[:5], 0) == 5
     held = world.store.acquire(W, KEYS[:5], 5)
@@ -163,7 +163,7 @@ async def test_what_continues_a_stored_prefix_is_brought_and_nothing_stays_held(
     assert world.tier.use() == DiskUse(blocks=5, room=16, written=5, restored=5, damaged=0)
 
 
-async def test_what_is_brought_for_one_tenant_takes_no_blocks_of_another(world: World) -> None:
+async def test_restore_for_one_tenant_evicts_no_blocks_of_another(world: World) -> None:
     await world.keep(3)
     others = [BlockKey(bytes([number]) * 16) for number in range(100, 105)]
     own = [BlockKey(b"own%d" % n * 4) for n in range(3)]
@@ -175,14 +175,14 @@ async def test_what_is_brought_for_one_tenant_takes_no_blocks_of_another(world: 
     assert world.store.find(own) == (None,) * 3
 
 
-async def test_what_is_brought_for_a_tenant_at_its_quota_stays_until_its_request_has_it(world: World) -> None:
+async def test_blocks_restored_for_a_tenant_at_its_quota_stay_until_its_request_has_them(world: World) -> None:
     await world.keep(3)
     world.store.acquire(W, (), 2, READER)
     assert await world.tier.bring(KEYS[:3], 0, READER) == 3
     assert None not in world.store.find(KEYS[:3])
 
 
-async def test_who_floods_a_disk_keeps_to_its_quota_there_and_leaves_others_alone(world: World) -> None:
+async def test_tenant_that_floods_the_disk_stays_within_its_quota_and_evicts_no_others(world: World) -> None:
     """Before and after a restart. Of 16 places the reader has 3 of 8, as of the pool."""
     others = [BlockKey(b"others%02d" % number * 2) for number in range(10)]
     floods = 0
@@ -214,7 +214,7 @@ async def test_who_floods_a_disk_keeps_to_its_quota_there_and_leaves_others_alon
     await flood(world.tier)
 
 
-async def test_who_evicts_waits_for_the_disk(world: World) -> None:
+async def test_eviction_waits_for_the_disk(world: World) -> None:
     """What was read back for somebody meanwhile goes too, and nothing comes back after it."""
     await world.keep(5)
     with pytest.raises(InvalidRequestError, match="5 stored blocks"):
@@ -230,7 +230,7 @@ async def test_who_evicts_waits_for_the_disk(world: World) -> None:
     assert world.store.counts().cached == 0
 
 
-async def test_who_evicts_is_told_where_the_disk_may_have_it_still(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eviction_warns_if_the_disk_may_still_have_the_blocks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(*_: object) -> None:
         raise OSError(5, "broken")
 
@@ -242,7 +242,7 @@ async def test_who_evicts_is_told_where_the_disk_may_have_it_still(world: World,
         await world.tier.evict(KEYS[0].hex())
 
 
-async def test_nothing_is_brought_for_a_worker_that_has_left(world: World) -> None:
+async def test_nothing_is_restored_for_a_worker_that_has_left(world: World) -> None:
     """A neighbour may wait still, when the blocks are nobody's, or those of another model's pool."""
     await world.keep(5)
     world.gate.open.clear()
@@ -256,7 +256,9 @@ async def test_nothing_is_brought_for_a_worker_that_has_left(world: World) -> No
     assert not world.arena.any()
 
 
-async def test_what_another_model_left_in_the_arena_is_not_written_as_ours(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocks_of_a_previous_model_in_the_arena_are_not_written_to_disk(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It came and went while a block was being copied out, and the files are those of our model again."""
     copying = threading.Event()
     go = threading.Event()
@@ -282,7 +284,7 @@ async def test_what_another_model_left_in_the_arena_is_not_written_as_ours(world
     assert await world.tier.bring(KEYS[:1], 0) == 0
 
 
-async def test_what_somebody_has_evicted_is_not_found_on_disk_either(world: World) -> None:
+async def test_evicted_prefix_is_not_found_on_disk_either(world: World) -> None:
     await world.keep(3)
     assert await world.tier.bring(KEYS[:3], 0) == 3
     assert world.store.ask(lambda pool, _: pool.evict(KEYS[1:2])) == 2
@@ -293,7 +295,7 @@ async def test_what_somebody_has_evicted_is_not_found_on_disk_either(world: Worl
     assert await world.tier.bring(KEYS[:3], 0) == 1
 
 
-async def test_what_continues_an_evicted_block_on_disk_alone_goes_with_it(world: World) -> None:
+async def test_evicting_a_block_also_removes_its_descendants_on_disk(world: World) -> None:
     await world.keep(4)
     assert await world.tier.bring(KEYS[:2], 0) == 2
     assert world.store.ask(lambda pool, _: pool.evict(KEYS[1:2])) == 1
@@ -303,7 +305,9 @@ async def test_what_continues_an_evicted_block_on_disk_alone_goes_with_it(world:
     assert await world.tier.bring(KEYS[:4], 2) == 2
 
 
-async def test_who_gives_up_a_disk_that_works_takes_it_from_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_abandoned_read_does_not_make_a_healthy_disk_count_as_stalled(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As a neighbour does that has less time than the node's own worker."""
     monkeypatch.setattr(disk_tier, "_STALL_SECONDS", 3600.0)
     await world.keep(2)
@@ -320,9 +324,7 @@ async def test_who_gives_up_a_disk_that_works_takes_it_from_nobody(world: World,
     assert await bringing == 2
 
 
-async def test_while_a_disk_does_not_answer_nobody_but_the_first_waits_for_it(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_the_first_request_waits_for_an_unresponsive_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_tier, "_STALL_SECONDS", 0.01)
     await world.keep(2)
     world.gate.open.clear()
@@ -352,7 +354,7 @@ async def test_a_disk_that_hangs_does_not_keep_the_daemon_from_stopping(world: W
         assert await bringing == 0
 
 
-async def test_what_comes_too_late_lands_in_nobody_s_blocks(world: World) -> None:
+async def test_late_read_does_not_write_into_reused_blocks(world: World) -> None:
     await world.keep(3)
     world.gate.open.clear()
     world.gate.reached.clear()

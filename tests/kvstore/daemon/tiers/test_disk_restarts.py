@@ -132,7 +132,7 @@ async def test_blocks_outlive_a_daemon_that_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-async def test_blocks_that_memory_had_no_room_for_come_back(tmp_path: Path) -> None:
+async def test_blocks_evicted_from_memory_are_restored_from_disk(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (running, worker):
         content = await store(worker, KEYS)
         await written(tmp_path, BLOCKS)
@@ -161,7 +161,7 @@ async def indexed(running: Daemon) -> None:
     await eventually(there, "indexed")
 
 
-async def test_what_somebody_evicts_is_gone_from_disk_alone_too(tmp_path: Path) -> None:
+async def test_eviction_also_removes_blocks_that_are_only_on_disk(tmp_path: Path) -> None:
     """But for what others have stored, on disk alone, or in memory."""
     beside = [*KEYS[:2], *OTHERS[2:4]]
     async with daemon(tmp_path) as (running, worker):
@@ -186,7 +186,7 @@ async def test_what_somebody_evicts_is_gone_from_disk_alone_too(tmp_path: Path) 
 
 
 @pytest.mark.extended
-async def test_what_is_in_use_is_kept_on_disk_too(tmp_path: Path) -> None:
+async def test_blocks_in_use_are_also_kept_on_disk(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (running, worker):
         await store(worker, KEYS)
         await written(tmp_path, BLOCKS)
@@ -201,7 +201,7 @@ async def test_what_is_in_use_is_kept_on_disk_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-async def test_what_is_written_back_goes_to_disk_when_memory_gets_short(tmp_path: Path) -> None:
+async def test_write_back_goes_to_disk_when_memory_runs_short(tmp_path: Path) -> None:
     """And the rest is lost when the daemon is killed."""
     async with daemon(tmp_path, write="back") as (_, worker):
         content = await store(worker, KEYS)
@@ -214,7 +214,7 @@ async def test_what_is_written_back_goes_to_disk_when_memory_gets_short(tmp_path
         assert not (await restored(worker, OTHERS)).size
 
 
-async def test_a_neighbour_reads_what_lies_on_disk_alone(tmp_path: Path) -> None:
+async def test_peer_reads_blocks_that_are_only_on_disk(tmp_path: Path) -> None:
     """After a restart, when memory is empty."""
     async with daemon(tmp_path) as (_, worker):
         content = await store(worker, KEYS)
@@ -229,7 +229,7 @@ async def test_a_neighbour_reads_what_lies_on_disk_alone(tmp_path: Path) -> None
         assert await all_free(there)
 
 
-async def test_a_neighbour_gets_what_comes_before_a_damaged_block(tmp_path: Path) -> None:
+async def test_peer_gets_the_blocks_before_a_damaged_one(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (there, worker), neighbour(tmp_path) as (_, reader):
         content = await store(worker, KEYS)
         await written(tmp_path, BLOCKS)
@@ -246,7 +246,7 @@ async def test_a_neighbour_gets_what_comes_before_a_damaged_block(tmp_path: Path
 
 
 @pytest.mark.extended
-async def test_what_was_damaged_is_dropped_and_computed_again(tmp_path: Path) -> None:
+async def test_damaged_blocks_are_dropped_and_recomputed(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (_, worker):
         content = await store(worker, KEYS)
         await written(tmp_path, BLOCKS)
@@ -265,7 +265,7 @@ async def test_what_was_damaged_is_dropped_and_computed_again(tmp_path: Path) ->
 
 
 @pytest.mark.extended
-async def test_a_full_disk_costs_what_it_would_keep_and_nothing_else(tmp_path: Path) -> None:
+async def test_full_disk_loses_only_the_blocks_that_it_cannot_store(tmp_path: Path) -> None:
     async with daemon(tmp_path, disk_bytes=1 << 50) as (running, worker):
         content = await store(worker, KEYS)
         assert np.array_equal(await restored(worker), content)

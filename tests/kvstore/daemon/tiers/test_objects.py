@@ -141,7 +141,7 @@ def first_blocks(content: bytes, blocks: int) -> bytes:
     return pages[:, :, :blocks].tobytes()
 
 
-async def test_a_node_continues_what_it_has_with_what_another_one_copied(tmp_path: Path, kept: bytes) -> None:
+async def test_node_extends_its_prefix_with_blocks_that_another_uploaded(tmp_path: Path, kept: bytes) -> None:
     async with world(f"file://{tmp_path}") as other:
         assert await other.tier.bring(KEYS[: 2 * RUN_BLOCKS - 1], 0) == RUN_BLOCKS, "only whole runs are there"
         assert other.found(BLOCKS) == first_blocks(kept, RUN_BLOCKS)
@@ -155,13 +155,13 @@ async def test_a_node_continues_what_it_has_with_what_another_one_copied(tmp_pat
         assert other.store.counts().free == BLOCKS
 
 
-async def test_another_model_s_blocks_are_not_found(tmp_path: Path, kept: bytes) -> None:
+async def test_blocks_of_another_model_are_not_found(tmp_path: Path, kept: bytes) -> None:
     async with world(f"file://{tmp_path}", model="n") as other:
         assert await other.tier.bring(KEYS, 0) == 0
         assert not other.arena.any()
 
 
-async def test_what_is_damaged_is_not_stored_and_copied_again(tmp_path: Path, kept: bytes) -> None:
+async def test_damaged_object_is_not_cached_and_is_uploaded_again(tmp_path: Path, kept: bytes) -> None:
     damaged = objects(tmp_path)[KEYS[2 * RUN_BLOCKS - 1].hex()]
     whole = damaged.read_bytes()
     damaged.write_bytes(whole[:100] + b"torn" + whole[104:])
@@ -176,7 +176,7 @@ async def test_what_is_damaged_is_not_stored_and_copied_again(tmp_path: Path, ke
 
 @pytest.mark.parametrize("during", ["has", "read"])
 @pytest.mark.parametrize("next_model", [None, "n"])
-async def test_what_comes_for_a_pool_that_is_gone_lands_nowhere(
+async def test_download_for_a_replaced_pool_is_discarded(
     tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch, during: str, next_model: str | None
 ) -> None:
     monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
@@ -195,9 +195,7 @@ async def test_what_comes_for_a_pool_that_is_gone_lands_nowhere(
         assert not other.arena.any()
 
 
-async def test_what_another_model_left_in_the_arena_is_not_copied_as_ours(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_blocks_of_a_previous_model_in_the_arena_are_not_uploaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its worker came while a run was being copied out."""
     copying_out = threading.Event()
     go = threading.Event()
@@ -224,7 +222,7 @@ async def test_what_another_model_left_in_the_arena_is_not_copied_as_ours(
     assert not objects(tmp_path)
 
 
-async def test_what_is_faster_computed_is_not_asked_for(tmp_path: Path, kept: bytes) -> None:
+async def test_blocks_are_not_downloaded_if_computing_is_faster(tmp_path: Path, kept: bytes) -> None:
     async with world(f"file://{tmp_path}") as other:
         for _ in range(30):
             other.node.costs.begin(W, 0.0)
@@ -232,7 +230,7 @@ async def test_what_is_faster_computed_is_not_asked_for(tmp_path: Path, kept: by
         assert await other.tier.bring(KEYS, 0) == 0
 
 
-async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
+async def test_unresponsive_bucket_is_skipped_for_a_while(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bucket_module, "_METADATA_SECONDS", 0.05)
@@ -266,7 +264,7 @@ async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
     assert len([record for record in caplog.records if record.levelname == "WARNING"]) == 1
 
 
-async def test_what_comes_in_time_stays(tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_runs_that_arrive_before_the_timeout_are_kept(tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tier_module, "_READ_SECONDS", 0.3)
     get = Bucket._get
     read = Bucket.read
@@ -320,7 +318,7 @@ class DenyingStore(BaseHTTPRequestHandler):
         """Nothing."""
 
 
-async def test_what_may_not_be_listed_is_denied_where_it_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_denied_access_counts_as_a_miss_without_list_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), DenyingStore) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for name, value in {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true"}.items():
@@ -340,13 +338,13 @@ async def test_what_may_not_be_listed_is_denied_where_it_is_not_there(monkeypatc
         server.shutdown()
 
 
-def test_a_url_that_is_none_is_refused() -> None:
+def test_invalid_url_is_refused() -> None:
     for url in ("bucket", "s4://bucket", "s3:bucket"):
         with pytest.raises(ConfigError, match="--object-url cannot be"):
             Bucket(url, ManualClock())
 
 
-async def test_few_threads_work_at_once(tmp_path: Path) -> None:
+async def test_number_of_working_threads_is_bounded(tmp_path: Path) -> None:
     """However many objects are read: the cores are the engine's."""
     tier = World(tmp_path.as_uri()).tier
     go = threading.Event()

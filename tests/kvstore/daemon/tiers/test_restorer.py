@@ -92,7 +92,7 @@ def all_free(node: CachePool) -> bool:
     return node.generation.store.counts().free == BLOCKS
 
 
-async def test_each_source_continues_what_those_before_it_brought(node: CachePool) -> None:
+async def test_each_source_continues_after_the_blocks_of_earlier_sources(node: CachePool) -> None:
     disk = shelf(node, 2)
     neighbours = shelf(node, 4)
     never = shelf(node, 4)
@@ -104,7 +104,7 @@ async def test_each_source_continues_what_those_before_it_brought(node: CachePoo
     assert all_free(node)
 
 
-async def test_what_is_brought_stays_until_the_worker_has_it(node: CachePool) -> None:
+async def test_restored_blocks_are_held_until_the_worker_has_them(node: CachePool) -> None:
     """Others want all blocks while a second source is still at work."""
     store = node.generation.store
     slow = shelf(node, 0, is_open=False)
@@ -118,7 +118,7 @@ async def test_what_is_brought_stays_until_the_worker_has_it(node: CachePool) ->
     assert (await asking).cached_blocks == 2
 
 
-async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: CachePool) -> None:
+async def test_concurrent_requests_for_a_prefix_share_one_restore(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
     restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
@@ -128,7 +128,7 @@ async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: CachePool)
     assert source.asked == [(2, 0)]
 
 
-async def test_where_one_found_nothing_the_others_do_not_look(node: CachePool) -> None:
+async def test_waiting_requests_do_not_repeat_a_restore_that_found_nothing(node: CachePool) -> None:
     source = shelf(node, 0, is_open=False)
     restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
@@ -138,7 +138,7 @@ async def test_where_one_found_nothing_the_others_do_not_look(node: CachePool) -
     assert source.asked == [(2, 0)]
 
 
-async def test_who_waits_for_one_that_left_asks_itself(node: CachePool) -> None:
+async def test_waiting_request_takes_over_when_the_restoring_one_leaves(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
     restoring = Restorer(node, [source])
     first, second = (asyncio.create_task(restoring.acquire(request(name, KEYS[:2], 2))) for name in "ab")
@@ -149,7 +149,7 @@ async def test_who_waits_for_one_that_left_asks_itself(node: CachePool) -> None:
     assert len(source.asked) == 2
 
 
-async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_source_is_abandoned_at_its_timeout(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
     got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
@@ -157,7 +157,7 @@ async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: Cac
     assert all_free(node)
 
 
-async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: CachePool) -> None:
+async def test_no_source_is_queried_for_a_request_without_free_blocks(node: CachePool) -> None:
     source = shelf(node, 4)
     node.generation.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):
@@ -167,7 +167,7 @@ async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: CachePool
 
 @pytest.mark.parametrize("leaves", ["owner", "worker"])
 @pytest.mark.parametrize("answers", [True, False])
-async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blocks(
+async def test_request_that_is_released_during_a_restore_fails_at_once_and_holds_nothing(
     node: CachePool, monkeypatch: pytest.MonkeyPatch, leaves: str, answers: bool
 ) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)

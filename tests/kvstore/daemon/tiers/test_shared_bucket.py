@@ -98,7 +98,7 @@ async def copied(url: str) -> None:
     await eventually(there, "copied", 60)  # a store that was slow once is left alone for half of that
 
 
-async def test_what_one_node_has_computed_another_one_finds(tmp_path: Path, url: str) -> None:
+async def test_one_node_finds_the_blocks_that_another_has_computed(tmp_path: Path, url: str) -> None:
     async with daemon(tmp_path, "p", url) as (running, worker):
         content = await store(worker, KEYS)
         await copied(url)
@@ -117,7 +117,7 @@ async def test_what_one_node_has_computed_another_one_finds(tmp_path: Path, url:
         assert (await running.status()).objects == TierUse(written=0, restored=2 * RUN_BLOCKS, damaged=0)
 
 
-async def test_a_store_that_does_not_answer_is_told_of_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_bucket_is_logged_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         use_endpoint(monkeypatch, f"http://127.0.0.1:{silent.getsockname()[1]}")
         async with daemon(tmp_path, "p", "s3://bucket") as (running, worker):
@@ -132,7 +132,7 @@ async def test_a_store_that_does_not_answer_is_told_of_once(tmp_path: Path, monk
             assert await running.stop() == 0
 
 
-async def test_a_url_that_is_none_is_refused_at_the_start(tmp_path: Path) -> None:
+async def test_invalid_url_is_refused_at_start(tmp_path: Path) -> None:
     running = Daemon("p", tmp_path, f"unix:{tmp_path / 'd.sock'}", "--object-url=s4://bucket")
     assert running.process.wait(60) == 2
     assert "--object-url cannot be 's4://bucket'" in running.log.read_text()

@@ -166,6 +166,6 @@ async def test_stream_continues_only_on_the_same_weights():
         ({"stop": "a" * 257}, False, False),
     ],
 )
-def test_eligibility(fields, on_vllm, on_sglang):
+def test_only_supported_requests_are_eligible_for_failover(fields, on_vllm, on_sglang):
     found = [each.DIALECT.find_obstacle("/v1/completions", {"stream": True, **fields}) for each in (vllm, sglang)]
     assert [obstacle is None for obstacle in found] == [on_vllm, on_sglang]

@@ -186,7 +186,7 @@ async def test_a_disconnect_aborts_the_request_in_the_engine():
         assert 'outcome="cancelled"} 1.0' in await stream.cluster.metrics()
 
 
-async def test_a_stream_outlives_the_first_stop_and_is_told_of_the_second():
+async def test_stream_outlives_the_first_stop_signal_and_gets_an_error_at_the_second():
     async with start(stop_seconds=60) as stream:
         stream.cluster.router.stop()
         await asyncio.sleep(0.05)

@@ -58,7 +58,7 @@ async def test_whole_and_streamed_completions_are_the_decoded_tokens(nodes: list
     assert not decode.busy
 
 
-async def test_chat_whole_and_streamed(nodes: list[FakeNode], tokenizer: Any) -> None:
+async def test_chat_works_with_and_without_streaming(nodes: list[FakeNode], tokenizer: Any) -> None:
     async with serving(nodes) as cluster:
         whole = (await cluster.chat("hello", max_completion_tokens=100)).raise_for_status().json()
         assert whole["object"] == "chat.completion"
@@ -78,7 +78,7 @@ async def test_chat_whole_and_streamed(nodes: list[FakeNode], tokenizer: Any) ->
         assert nodes[0].prefills[1].sampling.max_tokens == 128 - len(nodes[0].prefills[1].token_ids)
 
 
-async def test_an_answer_ends_where_the_pool_does(hub: Hub, model_dir: FilePath) -> None:
+async def test_response_ends_with_length_when_the_pool_is_full(hub: Hub, model_dir: FilePath) -> None:
     """With all that there was room for, and not as an error."""
     hub.answer = [5] * 200
     decode = FakeNode("d", Role.DECODE, model_dir, hub, blocks=8)
@@ -90,7 +90,7 @@ async def test_an_answer_ends_where_the_pool_does(hub: Hub, model_dir: FilePath)
     assert decode.decodes[0].sampling.max_tokens == room
 
 
-async def test_token_ids_are_shown_to_who_asks(nodes: list[FakeNode], hub: Hub, tokenizer: Any) -> None:
+async def test_token_ids_are_returned_on_request(nodes: list[FakeNode], hub: Hub, tokenizer: Any) -> None:
     async with serving(nodes) as cluster:
         whole = (await cluster.complete(max_tokens=100, return_token_ids=True)).raise_for_status().json()
         assert whole["prompt_token_ids"] == tokenizer.encode("the fox")
@@ -113,7 +113,7 @@ async def test_one_token_needs_no_grant_and_no_decode(nodes: list[FakeNode], tok
     assert nodes[1].decodes == []
 
 
-async def test_an_answer_that_ends_with_its_first_token_gives_the_grant_back(nodes: list[FakeNode], hub: Hub) -> None:
+async def test_response_that_ends_with_its_first_token_releases_the_grant(nodes: list[FakeNode], hub: Hub) -> None:
     hub.answer = ()
     async with serving(nodes) as cluster:
         for stream in (False, True):
@@ -167,13 +167,13 @@ async def test_tokens_after_a_stop_string_are_not_counted(nodes: list[FakeNode],
     chat=st.booleans(),
     stream=st.booleans(),
 )
-def test_any_text_comes_out_as_it_went_in(loop_runner: Any, text: str, stops: list[str], chat: bool, stream: bool) -> None:
+def test_any_text_round_trips_through_tokens(loop_runner: Any, text: str, stops: list[str], chat: bool, stream: bool) -> None:
     found = [(text.find(stop) + len(stop), text.find(stop)) for stop in stops if stop in text]
     expected = text[: min(found)[1]] if found else text
     assert loop_runner(text, stops, chat, stream) == expected
 
 
-async def test_logprobs(nodes: list[FakeNode], hub: Hub, tokenizer: Any) -> None:
+async def test_logprobs_have_the_tokens_bytes_and_offsets(nodes: list[FakeNode], hub: Hub, tokenizer: Any) -> None:
     hub.answer = tokenizer.encode("the ü🙂")
     raw = [_bytes_of(tokenizer, token) for token in hub.answer]
     assert b"".join(raw) == "the ü🙂".encode()
@@ -237,7 +237,7 @@ async def test_sampling_and_namespace_reach_the_workers(nodes: list[FakeNode]) -
     assert nodes[1].opened[0].keys != nodes[1].opened[1].keys
 
 
-async def test_models_health_and_metrics(nodes: list[FakeNode]) -> None:
+async def test_models_health_and_metrics_routes_respond(nodes: list[FakeNode]) -> None:
     async with serving(nodes) as cluster:
         models = (await cluster.http.get("/v1/models")).json()
         assert [(model["id"], model["max_model_len"]) for model in models["data"]] == [("tiny", 128)]

@@ -41,7 +41,7 @@ MESSAGES = st.lists(
 
 @pytest.mark.parametrize("name", TEMPLATES)
 @given(messages=MESSAGES)
-def test_renders_as_transformers_does(name: str, messages: list[dict[str, str]]) -> None:
+def test_template_renders_as_transformers_does(name: str, messages: list[dict[str, str]]) -> None:
     expected: Any = render_jinja_template([messages], chat_template=TEMPLATES[name], add_generation_prompt=True, **TOKENS)
     assert ChatTemplate(TEMPLATES[name], TOKENS).render(messages) == expected[0][0]
 
@@ -70,7 +70,9 @@ def test_refusals_and_escapes_are_template_errors(source: str) -> None:
         ({}, None, None),
     ],
 )
-def test_found_where_models_keep_it(tmp_path: Path, config: dict[str, Any], jinja: str | None, expected: str | None) -> None:
+def test_template_is_found_wherever_models_keep_it(
+    tmp_path: Path, config: dict[str, Any], jinja: str | None, expected: str | None
+) -> None:
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(config))
     if jinja is not None:
         (tmp_path / "chat_template.jinja").write_text(jinja)
@@ -79,7 +81,7 @@ def test_found_where_models_keep_it(tmp_path: Path, config: dict[str, Any], jinj
 
 
 @pytest.mark.parametrize("config", ['{"chat_template": "{% if %}"}', "[]", "{", '{"chat_template": 3}'])
-def test_a_broken_one_is_named(tmp_path: Path, config: str) -> None:
+def test_broken_template_is_named(tmp_path: Path, config: str) -> None:
     (tmp_path / "tokenizer_config.json").write_text(config)
     with pytest.raises(ModelFilesError, match=str(tmp_path)):
         find_template(tmp_path)

@@ -26,7 +26,7 @@ from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode, Hub
 
 
-async def test_nothing_is_served_before_a_probe_went_through(nodes: list[FakeNode]) -> None:
+async def test_nothing_is_served_before_a_probe_has_passed(nodes: list[FakeNode]) -> None:
     broken = PeerUnavailableError("the data port is closed", where=Where(Stage.HANDOFF, "d"))
     nodes[0].script.probe_error = broken
     async with serving(nodes, wait_ready=False) as cluster:
@@ -54,7 +54,7 @@ async def test_nothing_is_served_before_a_probe_went_through(nodes: list[FakeNod
         assert (await cluster.complete()).status_code == 200
 
 
-async def test_a_router_without_nodes() -> None:
+async def test_router_without_nodes_is_healthy_but_not_ready() -> None:
     async with serving([], wait_ready=False) as cluster:
         assert (await cluster.http.get("/health")).status_code == 200
         response = await cluster.http.get("/ready")
@@ -112,7 +112,7 @@ async def test_block_sizes_may_differ_and_models_may_not(model_dir: Path, hub: H
         }
 
 
-async def test_nodes_that_do_both(model_dir: Path, hub: Hub) -> None:
+async def test_nodes_with_both_roles_form_all_pairs(model_dir: Path, hub: Hub) -> None:
     nodes = [FakeNode("x", Role.BOTH, model_dir, hub), FakeNode("y", Role.BOTH, model_dir, hub)]
     async with serving(nodes) as cluster:
         pairs = (await cluster.http.get("/ready")).json()["pairs"]
@@ -120,7 +120,7 @@ async def test_nodes_that_do_both(model_dir: Path, hub: Hub) -> None:
         assert (await cluster.complete()).status_code == 200
 
 
-async def test_two_models(model_dir: Path, hub: Hub) -> None:
+async def test_requests_are_routed_between_two_models(model_dir: Path, hub: Hub) -> None:
     other = replace(FINGERPRINT, model="Other")
     nodes = [
         FakeNode("p", Role.PREFILL, model_dir, hub),
@@ -145,7 +145,7 @@ async def test_requests_spread_over_the_least_loaded(model_dir: Path, hub: Hub) 
         assert max(shares) - min(shares) <= 2  # a request whose two places are at one node counts there twice
 
 
-async def test_a_prefill_node_that_has_reported_does_not_count_what_is_decoded_elsewhere(nodes: list[FakeNode]) -> None:
+async def test_prefill_node_does_not_count_requests_that_are_being_decoded(nodes: list[FakeNode]) -> None:
     nodes[1].script.decode_seconds = 20
     async with serving(nodes) as cluster:
         running = asyncio.create_task(cluster.complete())
@@ -163,7 +163,7 @@ async def test_a_prefill_node_that_has_reported_does_not_count_what_is_decoded_e
         running.cancel()
 
 
-async def test_a_new_life_is_probed_and_the_old_one_left(model_dir: Path, hub: Hub, nodes: list[FakeNode]) -> None:
+async def test_restarted_node_is_probed_and_its_old_incarnation_dropped(model_dir: Path, hub: Hub, nodes: list[FakeNode]) -> None:
     async with serving(nodes) as cluster:
         # The old entry has not expired yet, as after kill -9.
         await nodes[1].die()
@@ -202,7 +202,7 @@ async def test_a_node_that_drains_gets_nothing_new_and_finishes_what_it_has(mode
         assert (len(nodes[1].decodes), len(nodes[2].decodes)) == (1, 5)
 
 
-async def test_the_state_of_the_cluster(nodes: list[FakeNode]) -> None:
+async def test_admin_state_describes_every_node(nodes: list[FakeNode]) -> None:
     async with serving(nodes) as cluster:
         await cluster.complete()
         nodes[0].script.prefill_seconds = 20
@@ -230,7 +230,7 @@ async def test_the_state_of_the_cluster(nodes: list[FakeNode]) -> None:
         running.cancel()
 
 
-async def test_the_page_is_whole_and_safe(nodes: list[FakeNode]) -> None:
+async def test_dashboard_is_self_contained_and_has_a_content_security_policy(nodes: list[FakeNode]) -> None:
     async with serving(nodes, wait_ready=False) as cluster:
         for path, kind in (("/admin", "text/html"), ("/admin/admin.css", "text/css"), ("/admin/admin.js", "text/javascript")):
             response = await cluster.http.get(path)
@@ -273,7 +273,9 @@ async def test_a_model_whose_tokenizer_cannot_be_loaded_is_not_ready(tmp_path: P
         assert (refused.status_code, refused.json()["error"]["code"]) == (500, "model_files")
 
 
-async def test_a_pair_whose_probe_met_a_defect_is_tried_again(nodes: list[FakeNode], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pair_whose_probe_hit_an_internal_error_is_probed_again(
+    nodes: list[FakeNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
     load = tokenizer_module.load
 
     def odd(_: Path) -> ModelText:
@@ -285,7 +287,7 @@ async def test_a_pair_whose_probe_met_a_defect_is_tried_again(nodes: list[FakeNo
         assert (await cluster.complete()).status_code == 200
 
 
-async def test_another_model_at_a_known_address_answers_nobody(nodes: list[FakeNode]) -> None:
+async def test_instance_that_changed_its_model_at_a_known_address_gets_no_requests(nodes: list[FakeNode]) -> None:
     """As where the directory is away while workers are exchanged."""
     async with serving(nodes, request_timeout=1.0) as cluster:
         nodes[1]._fingerprint = replace(FINGERPRINT, revision="r2")
@@ -297,7 +299,7 @@ async def test_another_model_at_a_known_address_answers_nobody(nodes: list[FakeN
 
 
 @pytest.mark.parametrize("placement", [Placement.PREFIX, Placement.LOAD])  # Joint placement depends on measured times.
-async def test_a_prompt_goes_to_who_has_it_stored(placement: Placement, model_dir: Path, hub: Hub, tokenizer: Any) -> None:
+async def test_prompt_goes_to_the_node_that_stores_it(placement: Placement, model_dir: Path, hub: Hub, tokenizer: Any) -> None:
     nodes = [
         FakeNode(name, role, model_dir, hub) for name, role in (("p", Role.PREFILL), ("q", Role.PREFILL), ("d", Role.DECODE))
     ]

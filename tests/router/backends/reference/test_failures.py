@@ -61,7 +61,7 @@ async def test_prefill_fails_before_a_token_and_is_tried_again(nodes: list[FakeN
     assert len(set(ids)) == 2
 
 
-async def test_a_defect_is_tried_again_once_only(nodes: list[FakeNode]) -> None:
+async def test_internal_error_is_retried_only_once(nodes: list[FakeNode]) -> None:
     nodes[0].script.prefill_errors.extend([InternalError("a defect"), InternalError("a defect")])
     async with serving(nodes) as cluster:
         response = await cluster.complete()
@@ -119,7 +119,7 @@ async def test_a_stream_survives_two_decode_failures(nodes: list[FakeNode], fiel
 
 
 @pytest.mark.parametrize("tokens", [0, 3])
-async def test_decode_dies_after_the_first_token_without_failover(nodes: list[FakeNode], tokens: int) -> None:
+async def test_decode_failure_without_failover_ends_the_stream_with_an_error(nodes: list[FakeNode], tokens: int) -> None:
     error = PeerUnavailableError("the engine is gone", where=Where(Stage.DECODE))
     async with serving(nodes, max_failovers=0) as cluster:
         nodes[1].script.decode_errors.append((tokens, error))
@@ -138,7 +138,7 @@ async def test_decode_dies_after_the_first_token_without_failover(nodes: list[Fa
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_the_handoff_fails_after_the_first_token(nodes: list[FakeNode], stream: bool) -> None:
+async def test_handoff_that_fails_after_the_first_token_is_retried(nodes: list[FakeNode], stream: bool) -> None:
     async with serving(nodes) as cluster:
         nodes[0].script.handoff_errors.append(HANDOFF)
         response = (await cluster.complete(max_tokens=100, stream=stream)).raise_for_status()
@@ -153,9 +153,7 @@ async def test_the_handoff_fails_after_the_first_token(nodes: list[FakeNode], st
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_pages_that_did_not_arrive_as_sent_are_counted_and_the_prompt_is_computed_again(
-    nodes: list[FakeNode], stream: bool
-) -> None:
+async def test_corrupted_pages_are_counted_and_the_prompt_is_recomputed(nodes: list[FakeNode], stream: bool) -> None:
     where = Where(Stage.HANDOFF, str(nodes[0].address), DataPath.TCP)
     async with serving(nodes) as cluster:
         nodes[1].script.decode_errors.append((0, ChecksumMismatchError("pages changed", where=where)))
@@ -194,7 +192,7 @@ async def test_a_pool_that_stays_full_is_429(nodes: list[FakeNode], monkeypatch:
         }
 
 
-async def test_more_requests_than_the_router_takes_are_429(nodes: list[FakeNode]) -> None:
+async def test_requests_beyond_the_concurrency_limit_get_429(nodes: list[FakeNode]) -> None:
     nodes[0].script.prefill_seconds = 0.5
     async with serving(nodes, max_requests=2) as cluster:
         responses = await asyncio.gather(*(cluster.complete() for _ in range(5)))
@@ -207,7 +205,7 @@ async def test_more_requests_than_the_router_takes_are_429(nodes: list[FakeNode]
 
 @pytest.mark.parametrize("stage", ["grant", "prefill", "decode"])
 @pytest.mark.parametrize("stream", [False, True])
-async def test_the_deadline_ends_everything(
+async def test_deadline_cancels_both_instances(
     nodes: list[FakeNode], stage: str, stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvferry.router.api.exchange._GRACE_SECONDS", 60.0)
@@ -276,7 +274,7 @@ async def _outcome_counted(metrics: object) -> bool:
     return 'outcome="cancelled"} 1.0' in text and "kvferry_requests_running 0.0" in text
 
 
-async def test_a_refusal_that_nobody_waits_for_any_more_is_no_defect(
+async def test_refusal_after_the_client_has_left_is_not_an_internal_error(
     nodes: list[FakeNode], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(nodes) as cluster:
@@ -293,7 +291,7 @@ async def test_a_refusal_that_nobody_waits_for_any_more_is_no_defect(
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-async def test_a_client_that_leaves_in_mid_answer(nodes: list[FakeNode]) -> None:
+async def test_client_that_leaves_during_the_response_cancels_decode(nodes: list[FakeNode]) -> None:
     async with serving(nodes) as cluster:
         nodes[1].script.decode_seconds = 0.1
         body = {"model": "tiny", "prompt": "the fox", "max_tokens": 100, "stream": True}
@@ -355,7 +353,7 @@ async def test_a_slow_reader_does_not_fill_the_routers_memory(nodes: list[FakeNo
         assert decode.cancelled == 1
 
 
-async def test_a_router_that_stops_tells_its_clients(nodes: list[FakeNode]) -> None:
+async def test_stopping_router_sends_its_clients_an_error(nodes: list[FakeNode]) -> None:
     nodes[1].script.decode_seconds = 0.2
     async with serving(nodes) as cluster:
         asked = asyncio.create_task(cluster.complete(max_tokens=100, stream=True))
@@ -366,7 +364,7 @@ async def test_a_router_that_stops_tells_its_clients(nodes: list[FakeNode]) -> N
         await cluster.idle(nodes)
 
 
-async def test_one_access_line_a_request(nodes: list[FakeNode], caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_request_logs_one_access_line(nodes: list[FakeNode], caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "kvferry.router.access")
     async with serving(nodes) as cluster:
         await cluster.complete(max_tokens=4)

@@ -52,14 +52,14 @@ def test_characters_split_over_tokens_come_out_whole(text: str, edges: list[int]
 
 
 @given(st.lists(st.binary(min_size=1, max_size=3), max_size=30))
-def test_bytes_that_are_no_text_come_out_as_the_whole_decodes(parts: list[bytes]) -> None:
+def test_invalid_utf8_streams_as_the_whole_output_decodes(parts: list[bytes]) -> None:
     tokens = Bytes(parts)
     detokenizer = Detokenizer(tokens.decode)
     text = "".join(detokenizer.push(index) for index in range(len(parts))) + detokenizer.finish()
     assert text == tokens.decode(range(len(parts)))
 
 
-def test_byte_fallback_may_take_a_run_back() -> None:
+def test_byte_fallback_run_is_withheld_until_it_is_valid() -> None:
     """Some decoders show a run of bytes as characters only when all of the run is valid."""
     parts = [bytes([byte]) for byte in "你好a".encode()]
 
@@ -74,7 +74,7 @@ def test_byte_fallback_may_take_a_run_back() -> None:
     assert [detokenizer.push(index) for index in range(7)] == ["", "", "你", "", "", "好", "a"]
 
 
-def test_decoders_that_look_at_the_token_before() -> None:
+def test_decoders_that_depend_on_the_previous_token_keep_their_spaces() -> None:
     words = ["▁the", "▁fox", "es", "▁run"]
 
     def decode(ids: Sequence[int]) -> str:
@@ -84,7 +84,7 @@ def test_decoders_that_look_at_the_token_before() -> None:
     assert [detokenizer.push(index) for index in range(4)] == ["the", " fox", "es", " run"]
 
 
-def test_what_goes_on_keeps_its_first_space() -> None:
+def test_continuation_keeps_its_leading_space() -> None:
     words = ["▁the", "▁fox", "▁run", "<0xE4>"]
 
     def decode(ids: Sequence[int]) -> str:
@@ -94,7 +94,7 @@ def test_what_goes_on_keeps_its_first_space() -> None:
     assert [Detokenizer(decode, before).push(2) for before in ((), (0, 1), (1, 3))] == ["run", " run", "run"]
 
 
-def test_thousands_of_tokens_without_text_cost_what_a_few_do() -> None:
+def test_tokens_without_text_do_not_grow_the_decoding_window() -> None:
     longest = 0
 
     def decode(ids: Sequence[int]) -> str:
@@ -108,7 +108,7 @@ def test_thousands_of_tokens_without_text_cost_what_a_few_do() -> None:
 
 
 @given(TEXTS, STOPS, st.lists(st.integers(0, 200), max_size=30))
-def test_stop_strings_against_the_whole_text(text: str, stops: list[str], edges: list[int]) -> None:
+def test_streamed_stop_strings_match_a_search_of_the_whole_text(text: str, stops: list[str], edges: list[int]) -> None:
     places = sorted({0, len(text), *(edge % (len(text) + 1) for edge in edges)})
     chunks = [text[start:end] for start, end in itertools.pairwise(places)]
     stop_filter = StopFilter(stops)
@@ -126,7 +126,9 @@ def test_stop_strings_against_the_whole_text(text: str, stops: list[str], edges:
 
 
 @given(TEXTS.filter(bool), STOPS, st.lists(st.integers(0, 200), max_size=60), st.sampled_from(FinishReason))
-def test_a_stream_of_tokens(text: str, stops: list[str], edges: list[int], finish: FinishReason) -> None:
+def test_streamed_tokens_end_at_the_first_stop_string(
+    text: str, stops: list[str], edges: list[int], finish: FinishReason
+) -> None:
     parts = cut(text.encode(), edges)
     stream = TextStream(Bytes([*parts, b"<end>"]).decode, stops)
     tokens = [Token(index) for index in range(len(parts))]

@@ -28,7 +28,7 @@ def worker(directory: Path) -> WorkerInfo:
     return WorkerInfo(Role.BOTH, "x:1", "m", str(directory), 64, layout, Fingerprint("M", "r", "float32"))
 
 
-def test_a_token_is_shown_with_the_space_that_it_begins_with() -> None:
+def test_token_is_shown_with_its_leading_space() -> None:
     """SentencePiece's decoder drops it where a text begins."""
     tokenizer = Tokenizer(models.WordLevel({"▁the": 0, "the": 1, "?": 2}, "?"))
     tokenizer.decoder = decoders.Metaspace()
@@ -36,7 +36,7 @@ def test_a_token_is_shown_with_the_space_that_it_begins_with() -> None:
     assert [text.shown(token) for token in range(2)] == [(" the", b" the"), ("the", b"the")]
 
 
-def test_prompts_come_back(text: ModelText) -> None:
+def test_prompts_round_trip_through_the_tokenizer(text: ModelText) -> None:
     ids = text.completion_prompt("Größe 你好", 1000)
     assert text.decode(ids) == "Größe 你好"
     assert max(ids) < text.tokens
@@ -60,14 +60,14 @@ def test_a_model_without_a_template_says_what_to_use(tmp_path: Path) -> None:
         load(tmp_path).chat_prompt([Message(role="user", content="hi")], 1000)
 
 
-def test_directories_without_a_tokenizer(tmp_path: Path) -> None:
+def test_directory_without_a_tokenizer_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ModelFilesError, match="no model directory"):
         load(tmp_path / "missing")
     with pytest.raises(ModelFilesError, match="cannot be loaded"):
         load(tmp_path)
 
 
-def test_a_directory_that_we_may_not_look_into(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_directory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(_: Path) -> bool:
         raise PermissionError(13, "Permission denied")
 

@@ -86,7 +86,7 @@ async def test_both_servers_trace_one_request() -> None:
         assert all(re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-01", trace) for trace in traces[0])
 
 
-async def test_chats_are_limited_by_both_names() -> None:
+async def test_chat_prefill_is_limited_by_both_max_tokens_fields() -> None:
     async with vllm_cluster() as router:
         chat = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_completion_tokens": 7}
         answer = await router.http.post("/v1/chat/completions", json=chat)
@@ -105,7 +105,7 @@ async def test_streams_pass_byte_for_byte() -> None:
         assert "stream_options" not in router.prefill[0].asked[0].body
 
 
-async def test_requests_take_turns_and_all_prompts_are_fetched() -> None:
+async def test_requests_alternate_between_instances_and_all_prompts_are_fetched() -> None:
     async with vllm_cluster() as router:
         answers = await asyncio.gather(*(router.ask(prompt=f"p{number}", stream=number % 2 == 0) for number in range(40)))
         assert [f"p{number}" in answer.text for number, answer in enumerate(answers)] == [True] * 40
@@ -412,7 +412,7 @@ async def test_a_timeout_names_the_slow_instance(kind: str, monkeypatch: pytest.
         await eventually(lambda: server.aborted == 1, "it is ended")
 
 
-async def test_bounds_and_bad_bodies() -> None:
+async def test_overload_and_bad_bodies_are_refused() -> None:
     async with vllm_cluster(max_requests=1, max_body_bytes=1000) as router:
         error_of(await router.ask(prompt="x" * 1000), 413, "request_too_large")
         for raw in (b"", b"[]", b"{", b"[" * 900, b"\xff"):
@@ -428,7 +428,7 @@ async def test_bounds_and_bad_bodies() -> None:
         assert (await first).json()["text"] == ANSWER
 
 
-async def test_health_models_and_readiness() -> None:
+async def test_health_models_and_readiness_reflect_the_instances() -> None:
     async with vllm_cluster() as router:
         router.prefill[0].status = 500
         assert (await router.http.get("/health")).json() == {"status": "ok"}

@@ -7,7 +7,7 @@ import json
 from kvferry.router.backends.vllm.bodies import for_prefill
 
 
-def test_a_prefill_server_gets_what_may_change_the_prompt_and_not_what_costs_time_for_the_answer() -> None:
+def test_prefill_gets_the_fields_that_affect_the_prompt_and_not_the_costly_output_options() -> None:
     prompt = {
         "model": "m",
         "messages": [{"role": "user", "content": "hi"}],

@@ -20,7 +20,7 @@ def _covers_all_faults(seed):
 
 
 @pytest.mark.e2e
-def test_chaos(tmp_path, run_seed):
+def test_responses_stay_correct_under_process_faults(tmp_path, run_seed):
     seed = next(filter(_covers_all_faults, itertools.count(1000 * run_seed)))
     (round_,) = rounds(seed, SECONDS)
     result = play(round_, tmp_path)

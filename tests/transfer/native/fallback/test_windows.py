@@ -21,7 +21,7 @@ def columns(extents: list[tuple[int, int]]) -> tuple[np.ndarray, np.ndarray]:
 
 
 @given(EXTENTS, EXTENTS)
-def test_a_set_of_bytes(members: list[tuple[int, int]], asked: list[tuple[int, int]]) -> None:
+def test_byte_set_matches_a_set_of_integers(members: list[tuple[int, int]], asked: list[tuple[int, int]]) -> None:
     """Against a set of numbers."""
     inside = {byte for start, length in members for byte in range(start, start + length)}
     wanted = {byte for start, length in asked for byte in range(start, start + length)}
@@ -54,7 +54,7 @@ def test_a_refused_batch_never_arrives() -> None:
     assert arrivals.begin(a_slice(1, 1, 2)) is Status.OUTSIDE_WINDOW
 
 
-def test_what_a_peer_can_make_us_remember_is_bounded() -> None:
+def test_state_that_a_peer_can_cause_is_bounded() -> None:
     arrivals = Arrivals()
     for op in range(1, 129):
         arrivals.begin(a_slice(op, 0, 1 << 22))

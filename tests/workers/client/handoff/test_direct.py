@@ -118,7 +118,7 @@ def test_bytes_are_equal_between_layouts(rig, theirs, ours):
     assert np.array_equal(np.array(target), expected)
 
 
-def test_latent_in_torch_tensors(rig):
+def test_latent_in_torch_tensors_takes_the_direct_path(rig):
     spec = replace(SPEC, heads=1, latent=True)
     kv = SOURCE[:, :1, :, :, :1].copy()
     target = [[torch.zeros(kv.shape[2:])] for _ in kv]
@@ -127,7 +127,7 @@ def test_latent_in_torch_tensors(rig):
     assert np.array_equal([[tensor.numpy()] for [tensor] in target], kv)
 
 
-def test_unequal_tensor_parallel_sizes(rig):
+def test_unequal_tensor_parallel_sizes_take_the_direct_path(rig):
     specs = [replace(SPEC, tp_rank=rank, tp_size=2) for rank in range(2)]
     shards = np.split(SOURCE, 2, axis=4)
     whole = rig.add_source()
@@ -214,7 +214,7 @@ def test_unreachable_source_is_not_blamed_on_the_path(rig, device_path, caplog):
 
 
 @pytest.mark.parametrize("flaw", ["gaps", "share"])
-def test_cache_that_no_path_can_address(rig, flaw):
+def test_cache_that_no_direct_path_can_address_is_staged_or_refused(rig, flaw):
     kv = np.zeros((3, 2, 48, 4, 4, 16), np.float32)[:, :, ::2] if flaw == "gaps" else [np.zeros_like(SOURCE[0])] * 3
     client = rig.connect()
     with pytest.raises(errors.InvalidRequestError, match="invalid device_path 'nvlink'"):

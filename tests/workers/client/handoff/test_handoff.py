@@ -75,7 +75,7 @@ def test_small_staging_pools_do_not_deadlock_in_reverse_order(connect, target):
     assert_slots_returned(sender, receiver)
 
 
-def test_unequal_tensor_parallel_sizes(connect, start_sidecar, target):
+def test_hand_off_works_between_unequal_tensor_parallel_sizes(connect, start_sidecar, target):
     sidecar = start_sidecar()
     shards = [np.zeros((3, 2, 24, 4, 2, 16), np.float32) for _ in range(2)]
     ranks = [connect(replace(SPEC, tp_rank=rank, tp_size=2), sidecar).register(shards[rank]) for rank in range(2)]
@@ -133,7 +133,7 @@ def test_decline_takes_one_address(pair):
         outgoing.result()
 
 
-async def test_deadlines_and_invalid_writes(pair):
+async def test_deadlines_and_invalid_writes_raise_typed_errors(pair):
     sender, receiver = pair
     with pytest.raises(errors.DeadlineExceededError, match="receiving a timed out"):
         await receiver.receive("a", [0], sender.address, timeout=0.02)

@@ -22,13 +22,13 @@ ROOT = Path(__file__).parents[4]
     ("name", "output"),
     [("transformers_prefix_cache", "64 of 95 tokens were cached"), ("weight_update", "the worker runs run-7/step-3")],
 )
-def test_torch_example(name, output, capsys, caplog):
+def test_torch_example_runs(name, output, capsys, caplog):
     runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
     assert capsys.readouterr().out.splitlines()[-1] == output
     assert not caplog.text
 
 
-def test_handoff_example():
+def test_handoff_example_runs():
     ran = subprocess.run([sys.executable, ROOT / "examples/handoff.py"], capture_output=True, text=True, check=True)
     assert (ran.stdout, ran.stderr) == ("received 98304 bytes over shm\n", "")
 
@@ -70,7 +70,7 @@ def test_missing_sidecar_is_named(tmp_path):
         client.lookup([1])
 
 
-def test_handoff_and_weights_under_mtls(tmp_path):
+def test_handoff_and_weights_work_under_mtls(tmp_path):
     assert main(["certs", str(tmp_path)]) == 0
     options = {"mtls_dir": tmp_path / "sidecar", "path": "tcp"}
     kv = random_kv(2, 4)

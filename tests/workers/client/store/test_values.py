@@ -35,7 +35,7 @@ def count_on_disk(sidecar):
 
 
 @pytest.mark.parametrize("spec", [None, SPEC])
-def test_values_of_every_size_come_back(connect, spec):
+def test_values_of_every_size_round_trip(connect, spec):
     client = connect(spec, **({} if spec else SMALL))
     sizes = [0, 1, BLOCK - 65, BLOCK - 64, BLOCK - 63, BLOCK, 3 * BLOCK - 64, 100_001]
     keys = [f"v{size}" for size in sizes]
@@ -68,7 +68,7 @@ def test_buffers_and_tensors_are_values(connect):
     assert client.get_value("array") == b"\x01\x00\x02\x01"
 
 
-def test_overwrite_and_delete(connect):
+def test_values_can_be_overwritten_and_deleted(connect):
     client = connect(None, **SMALL)
     for size in (30_000, 10, 50_000):
         client.put_value("a", make(size, size))
@@ -191,7 +191,7 @@ def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start
     assert (near.get_value("both"), far.get_value("both")) == (None, None)
 
 
-def test_stored_format(connect, start_sidecar):
+def test_stored_format_matches_the_specification(connect, start_sidecar):
     """Follows the specification in docs/reference/compatibility.md."""
     sidecar = start_sidecar()
     value = make(BLOCK)
@@ -257,7 +257,7 @@ def test_values_do_not_replace_a_store_of_kv(connect, start_sidecar):
     assert connect(SPEC, sidecar).lookup(range(4)) == 4
 
 
-async def test_async_client(start_sidecar):
+async def test_async_client_stores_reads_and_deletes_values(start_sidecar):
     async with kvferry.AsyncClient(None, start_sidecar(store_bytes="32MiB").path) as client:
         # large enough for a copy on a thread
         value = make(9 << 20)

@@ -62,7 +62,7 @@ def read(lengths, num_cached, num_blocks, num_missing=()):
 
 
 @given(cases(), st.booleans())
-def test_both_engines_mean_the_same_blocks(case: Case, is_version_0_1: bool) -> None:
+def test_both_engines_select_the_same_blocks(case: Case, is_version_0_1: bool) -> None:
     groups = Groups(SIZE, case.windows)
     ours, theirs = (groups.blocks(held(case, first), case.prompt) for first in (0, 1000))
     assert groups.count_blocks(case.prompt) == tuple(map(len, theirs))

@@ -142,7 +142,7 @@ async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: 
             await asyncio.to_thread(agent.close)
 
 
-async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_step_lasts_until_a_prompt_has_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
@@ -173,7 +173,7 @@ async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: p
 
 
 @pytest.mark.parametrize(("senders", "receivers"), [(2, 1), (1, 2), (2, 4)])
-async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: int, tmp_path: Path) -> None:
+async def test_engines_with_different_numbers_of_ranks_hand_off(senders: int, receivers: int, tmp_path: Path) -> None:
     """Each rank has its heads, whichever ranks had them before; and nobody keeps blocks."""
     draw = np.random.default_rng(1)
     blocks = (BlockId(7), BlockId(2), BlockId(4))
@@ -225,7 +225,7 @@ async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: in
             await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
 
 
-async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> None:
+async def test_heads_of_another_rank_are_refused(tmp_path: Path) -> None:
     """Where a router has mixed up the ranks' addresses."""
     async with processes(tmp_path) as pair:
         agents = []
@@ -255,7 +255,7 @@ async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> N
                 await asyncio.to_thread(agent.close)
 
 
-async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(tmp_path: Path) -> None:
+async def test_missing_shard_fails_the_prompt_and_frees_the_other_shards(tmp_path: Path) -> None:
     """One rank of the other engine has nothing."""
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
         agents = []

@@ -113,7 +113,7 @@ async def test_loads_of_queued_prefills_hold_no_slots(start):
 
 
 @pytest.mark.parametrize("max_tp_size", [0, 2])
-async def test_engines_that_prefill_for_each_other_in_opposite_orders(start, max_tp_size):
+async def test_engines_that_prefill_for_each_other_in_opposite_orders_do_not_deadlock(start, max_tp_size):
     single = [await start(4, most_ranks=max_tp_size)]
     sharded = [await start(4, replace(CACHE, heads=2, tp_size=2, tp_rank=rank), most_ranks=max_tp_size) for rank in range(2)]
     directions = {"a": (single, sharded), "b": (sharded, single)}
@@ -227,7 +227,7 @@ async def test_refused_gpudirect_falls_back_and_is_reported(start, monkeypatch, 
     assert re.search(f"GPUDirect unavailable: .*({cause})", d.reports[0].detail)
 
 
-def test_staging_settings():
+def test_staging_settings_are_parsed_and_validated():
     settings = settings_of({"staging_bytes": "1 KiB", "gpudirect": True})
     assert (settings.staging_bytes, settings.gpudirect) == (1024, True)
     with pytest.raises(ConfigError, match="staging_bytes is too small"):

@@ -45,7 +45,7 @@ def test_download_dir_matches_a_local_copy(tmp_path, monkeypatch):
     assert identify("org/model", str(tmp_path / "downloads")) == fingerprint(local, "float16").revision
 
 
-def test_mistral_format(tmp_path):
+def test_mistral_format_checkpoint_is_identified_by_content(tmp_path):
     alone = identify(write(tmp_path, {"params.json": b'{"dim": 4}', "consolidated.safetensors": weights(1)}))
     index = b'{"weight_map": {"w": "never-downloaded.safetensors"}}'
     assert identify(write(tmp_path, {"config.json": b"{}", "model.safetensors.index.json": index})) == alone
@@ -55,7 +55,7 @@ def test_mistral_format(tmp_path):
 
 
 @pytest.mark.slow
-def test_object_store_path(tmp_path, monkeypatch, request):
+def test_checkpoint_in_an_object_store_is_identified_by_content(tmp_path, monkeypatch, request):
     from moto.server import ThreadedMotoServer
 
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)

@@ -42,7 +42,7 @@ def test_a_prompts_blocks_are_a_chain() -> None:
 
 
 @given(st.data())
-def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
+def test_events_report_only_blocks_that_all_ranks_have(data: st.DataObject) -> None:
     """The word of an eviction comes late, sometimes after the block has been stored again for a request."""
     ranks = data.draw(st.integers(1, 3))
     known = [RankBlockTracker() for _ in range(ranks)]
@@ -77,7 +77,7 @@ def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
     assert heard == {NAMES[place] for place in set.intersection(*stores)}
 
 
-def test_an_engine_that_uses_its_store_no_more_tells_of_nothing_there() -> None:
+def test_engine_that_stops_using_its_store_reports_its_blocks_as_evicted() -> None:
     known = RankBlockTracker()
     told = EventAggregator(1)
     known.stored([key(0, 0), key(0, 1)], BLOCKS)

@@ -222,7 +222,7 @@ async def test_events_follow_the_store(cluster, is_remote):
     assert set(await take_changes()) == set(map(EvictedBlock, names))
 
 
-async def test_engine_goes_on_when_its_sidecar_dies(tmp_path):
+async def test_engine_continues_when_its_sidecar_dies(tmp_path):
     sidecar = Daemon("a", tmp_path, "", f"--store-bytes={STORE_BYTES}")
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(sidecar.close)
