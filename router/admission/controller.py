@@ -45,7 +45,10 @@ class Limits:
 
     @property
     def backlog_seconds(self) -> float:
-        """The most work to queue at an instance. Half of the TTFT objective is left for the router's queue, which is fair."""
+        """The most work to queue at an instance.
+
+        The other half of the TTFT objective is for waiting in the router's fair queue.
+        """
         return min(self.max_backlog, self.ttft_objective / 2 or math.inf) or math.inf
 
     def scale_ttft(self, num_tokens: int, prefill_seconds: float) -> float:
@@ -87,7 +90,7 @@ class Controller:
         self.num_decode_instances = 0
         self.queues: dict[_Lane, TenantQueue] = {}
         self.waiting: dict[Entry, _Lane] = {}
-        self.running: dict[Entry, float] = {}  # With the time of admission.
+        self.running: dict[Entry, float] = {}  # Maps each running request to its time of admission.
         self._scheduler = scheduler
         self._refused: dict[Entry, float] = {}  # Running requests that found a KV pool full, and since when.
         self._mean_duration = 0.0
@@ -163,7 +166,7 @@ class Controller:
         plan = prediction.plan
         demand = entry.demand
         profile = self._scheduler.get_profile(prediction.decode.instance)
-        if not profile.prefill.num_samples:  # The prediction is only a prior.
+        if not profile.prefill.num_samples:  # No prefill has been timed yet, so the prediction is too rough to reject a request.
             return None
         num_tokens = demand.prompt_tokens or demand.num_tokens or round(demand.prompt_bytes * profile.tokens_per_byte.value)
         slack = entry.arrived + self.limits.scale_ttft(num_tokens, plan.compute) - now - prediction.ttft
@@ -180,7 +183,7 @@ class Controller:
             return True
         if any(self._has_room(record, now) for record in self._list_prefills(demand)):
             return False
-        best = self._predict(demand, now)  # It may be a local prefill on a decode instance.
+        best = self._predict(demand, now)  # No prefill instance has room, but a decode instance may prefill locally.
         return best is not None and not self._has_room(best.plan.record, now)
 
     def _has_room(self, record: Record, now: float) -> bool:

@@ -114,7 +114,7 @@ class Gate:
         finally:
             self._on_upcoming.pop(entry, None)
             self._metrics.histogram("queue_seconds").observe(self._now() - started)
-        self._schedule(0)  # This runs after the caller has placed the request.
+        self._schedule(0)  # The next admission runs only after the caller has placed this request.
         return result.result() if result.done() else self.controller.expire(entry, self._now())
 
     def _count_seconds_left(self, entry: Entry, started: float) -> float:

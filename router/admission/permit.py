@@ -60,7 +60,10 @@ class Permit:
         return changed or demand
 
     def note_event(self, event: steps.RequestEvent) -> None:
-        """Track whether the request is waiting for a sidecar's KV blocks. Engines that allocate their own do so in order."""
+        """Track whether the request is waiting for a sidecar's KV blocks.
+
+        Engines that allocate their own blocks already serve requests in order.
+        """
         if self._entry and isinstance(event, steps.Failed) and event.error.reason is Reason.OUT_OF_BLOCKS:
             self._gate.controller.note_pool_full(self._entry, self._now())
         elif self._entry and isinstance(event, steps.FirstToken):

@@ -41,7 +41,7 @@ class Load(Struct, array_like=True):
 
 
 class Work(Struct):
-    """The unfinished requests of one or more routers: those ``sent``, by instance, and those ``queued``, by model."""
+    """The unfinished requests of one or more routers. ``sent`` has them by instance, and ``queued`` by model."""
 
     sent: dict[str, Load] = {}
     queued: dict[str, Load] = {}
@@ -108,7 +108,7 @@ def _measure_own(record: Record, now: float) -> Load:
     own_share = num_own / record.load if record.load else 1.0
     foreign_seconds = backlog.get_foreign_seconds(now)
     seconds = backlog.busy_until - now - foreign_seconds - backlog.get_mirrored_seconds(now)
-    if record.instance.role.decodes:  # There, they are local prefills whose end no router sees.
+    if record.instance.role.decodes:  # On a decode instance, this time is local prefills, whose end no router sees.
         seconds += own_share * foreign_seconds
     num_decodes = backlog.num_decodes - backlog.num_mirrored_decodes
     return Load(num_own, max(0.0, seconds), num_decodes, backlog.decode_tokens - backlog.mirrored_tokens)
@@ -122,7 +122,7 @@ def _measure_total(record: Record, others: Load, scheduler: Scheduler, now: floa
     num_unknown = max(0, backlog.num_foreign - max(0, others.num_requests - record.num_mirrored))
     if num_unknown and record.instance.role.decodes:
         profile = scheduler.get_profile(record.instance)
-        if backlog.used_tokens:  # Recent prompts say little about their sizes, and differ between routers.
+        if backlog.used_tokens:  # The engine's count beats an estimate from this router's recent prompts.
             output_tokens = load.num_decodes * profile.output_tokens.value
             load.decode_tokens = max(load.decode_tokens, backlog.used_tokens - output_tokens)
         else:

@@ -52,7 +52,7 @@ class TenantQueue:
         self.prefill_seconds = 0.0
         self._weights = weights
         self._flows: dict[str, _Flow] = {}
-        self._idle: dict[str, float] = {}  # The service of tenants that have no requests but may be ahead of their share.
+        self._idle: dict[str, float] = {}  # Tokens served per unit of weight, for idle tenants that may be ahead of their share.
         self._virtual_time = 0.0
         self._num_entries = 0
 

@@ -80,7 +80,8 @@ def list_http_warnings(config: RouterConfig) -> list[str]:
 
 def get_engine_headers(request: web.Request) -> Mapping[str, str]:
     """Return a request's inbound headers with the router's key removed, and the engine's key added if the router has it."""
-    headers = None if request.get(_PRINCIPAL) is _ANONYMOUS else request.get(_ENGINE_HEADERS)  # A miss raises internally.
+    # The check avoids a lookup that misses, which costs an exception inside aiohttp.
+    headers = None if request.get(_PRINCIPAL) is _ANONYMOUS else request.get(_ENGINE_HEADERS)
     return _copy_inbound(request) if headers is None else headers
 
 
@@ -127,7 +128,7 @@ class Authenticator:
         raise AccessError(401, "this request needs an API key; send it as Authorization: Bearer KEY")
 
     def get_audit_key(self) -> str:
-        """Return the key that signs the orders of audits. It is empty if the router has none."""
+        """Return the key that signs audit requests to the engines. It is empty if the router has none."""
         return choose_key(os.environ, self._admin_file.get() if self._admin_file else self._admin_digest)
 
     async def watch_keys(self) -> None:

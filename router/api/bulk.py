@@ -19,7 +19,7 @@ T = TypeVar("T")
 MAX_INLINE_BYTES = 256 << 10
 """The event loop itself parses responses up to this size."""
 
-# A native pass over this much takes a few milliseconds. Below that, waking a thread and the loop again adds more than it saves.
+# Native code scans a body of this size in a few milliseconds. For smaller ones, switching to a thread costs more than it saves.
 _MIN_OFFLOADED_BYTES = 1 << 20
 _SLICE_BYTES = 1 << 20
 _THREADS = ThreadPoolExecutor(4, "bodies")  # In the default executor, large bodies would delay DNS lookups.

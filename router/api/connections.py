@@ -34,13 +34,13 @@ _MAX_HEADER_BYTES = 64 << 10
 _BACKLOG = 1024
 _PAUSE_SECONDS = 0.02
 _WARNING_SECONDS = 60.0
-# At the limit, this many connections at a time make room for waiting ones, once they have been idle for this long.
+# At the connection limit, the router closes idle connections: at most this many at once, and only after this idle time.
 _MAX_CLOSED_AT_ONCE = 32
 _MIN_IDLE_SECONDS = 1.0
 # A stopping router keeps an idle connection for this part of its grace period. httpx, and so the OpenAI SDK, reuses one for 5 s.
 _LINGER_FRACTION = 0.01
 _MAX_LINGER_SECONDS = 6.0
-# The parser's own words. After the colon it quotes the request, which may hold a key or a prompt.
+# Matches the HTTP parser's error message up to the colon. The rest quotes the request, which may hold a key or a prompt.
 _PARSER_REASON = re.compile(r"[A-Z][\w `-]{1,60}(?=:)")
 
 
@@ -215,7 +215,7 @@ class ClientConnection(web.RequestHandler):
     """One client's connection. aiohttp's own would put the lines that it cannot parse into the log and the response.
 
     Attributes:
-        recall: If another thread writes to the socket, this stops it. It is called before the socket closes.
+        recall: Stops a native relay thread that writes to the socket. It is called before the socket closes.
     """
 
     recall: Callable[[], None] | None = None

@@ -1,4 +1,4 @@
-"""Tells a client that reads a stream slowly from one that has stopped, and disconnects the second.
+"""Disconnects a client that has stopped reading its stream, but not one that only reads slowly.
 
 The socket's buffers hold megabytes, so a write to a slow client can block for longer than any timeout. The number of bytes that
 the client has acknowledged shows its progress sooner.

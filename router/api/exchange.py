@@ -52,7 +52,7 @@ _DEFAULT_IDLE_SECONDS = 120.0
 _GRACE_SECONDS = 2.0
 _ERROR_WRITE_SECONDS = 0.5
 _PING_SECONDS = 30.0
-# Such bodies are never refused for lack of room, so that large ones cannot lock out the rest. --max-requests bounds them.
+# A body up to this size is exempt from the limit on bytes in flight, so that large bodies cannot lock out small ones.
 _SMALL_BODY_BYTES = 64 << 10
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8", "cache-control": "no-cache", "x-accel-buffering": "no"}
 _ADMISSION = Where(stage=Stage.ADMISSION)
@@ -89,7 +89,7 @@ class Admission:
         self.num_inflight_bytes = 0
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
-        self.idle_countdowns = Countdowns(self.idle_seconds)  # Each lasts until the body has arrived and has a run.
+        self.idle_countdowns = Countdowns(self.idle_seconds)  # They time requests out until a ``Run`` takes that over.
         self.keep_alive_seconds = config.sse_keep_alive
         self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         cluster.gate.configure(config)
@@ -106,7 +106,10 @@ class Admission:
         return {stage: self.cluster.metrics.counter("ttft_stage_seconds").labels(stage.value) for stage in TtftStage}
 
     def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
-        """Return the count and the duration of such requests. They are kept because resolving labels is slow."""
+        """Return the request counter and duration histogram for these labels.
+
+        They are cached, because resolving labels is slow.
+        """
         if (found := self._request_metrics.get(labels := (endpoint, outcome))) is None:
             metrics = self.cluster.metrics
             found = metrics.counter("requests").labels(*labels), metrics.histogram("request_seconds").labels(*labels)
@@ -273,7 +276,7 @@ class Exchange:
         return self.request.transport if self.response.headers.get("transfer-encoding") == "chunked" else None
 
     async def send(self, events: bytes) -> None:
-        """Write events to a started stream, with the parts that were folded."""
+        """Write events to a started stream, after replacing the placeholders of :class:`Folds` with their content."""
         self._sending = self.folds.unfold(events)
         self._num_sent_bytes = 0
         await write_in_slices(self._write_slice, self._sending)

@@ -13,7 +13,7 @@ __all__ = ["Folds"]
 
 _DATA = b"data: "
 _MIN_FOLDED_BYTES = 512
-# The router reads or changes every item of these.
+# The router reads or changes every item of these arrays, so none of their items is cut out whole.
 _ENTERED = ("choices",)
 _SKIPPED = ("kv_transfer_params", "routed_experts")
 
@@ -27,7 +27,7 @@ class Folds:
 
     def __init__(self) -> None:
         self._parts: dict[int, memoryview] = {}
-        self._passing: set[int] = set()  # The parts of events, which are sent only once.
+        self._passing: set[int] = set()  # Parts cut from stream events. Each is freed once it has been sent.
         self._numbers = count()
         self._nonce = b""  # Unpredictable, so that generated text cannot contain a placeholder.
 

@@ -16,7 +16,7 @@ _NOT_FORWARDED = frozenset(
         # These describe one connection (7.6.1), or authenticate to one proxy (11.7).
         *("connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"),
         *("proxy-authenticate", "proxy-authentication-info", "proxy-authorization"),
-        # The router sets its own, or handles them itself.
+        # The router sets or handles these headers itself.
         *("accept-encoding", "date", "expect", "host", "server", "trailer", "x-request-id", ACTION_HEADER, TOKENIZE_HEADER),
         # These describe the bytes of a body, which the router decodes and edits.
         *("content-digest", "content-encoding", "content-length", "content-md5", "digest", "repr-digest"),

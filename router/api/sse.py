@@ -49,7 +49,7 @@ class BlockReader:
         if self._rest and self._rest[-1].endswith(b"\n") and part.startswith(b"\n"):
             end = max(part.rfind(b"\n\n") + 2, 1)
         else:
-            # Searching for one byte is much faster, and most parts of a long event have no line end.
+            # Most parts of a long event have no line end, and searching for one byte is much faster than for two.
             blank_line = part.rfind(b"\n\n") if b"\n" in part else -1
             end = blank_line + 2 if blank_line >= 0 else 0
         pieces = []

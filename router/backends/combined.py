@@ -55,7 +55,8 @@ class CombinedBackend:
         self.endpoints = [replace(next(iter(each.values())), handle=partial(self._handle, each)) for each in routes.values()]
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        nodes = [each for each in nodes if each.worker or each.engine or "#" not in each.control]  # Most are further ranks.
+        # Skip the pools of an engine's further ranks, which are most of the nodes.
+        nodes = [each for each in nodes if each.worker or each.engine or "#" not in each.control]
         return self.reference.discover(nodes) + self.vllm.discover(nodes) + self.sglang.discover(nodes)
 
     async def probe(self, pair: Pair) -> HandoffReport | None:

@@ -44,11 +44,11 @@ __all__ = [
 Target = str | tuple[str, str]
 """The name of an instance, or the key of a pair."""
 
-# A single failure can be chance, or an input that fails only sometimes.
+# Failures before a suspension. A single one can be chance, or an input that fails only sometimes.
 _MIN_STRIKES = 2
 _MIN_ERROR_SECONDS = 1.0
 _MAX_ERROR_SECONDS = 16.0
-# Each wrong guess that a silent instance works again costs a request, and any sign of progress ends the suspension early.
+# The first suspension for timeouts is long, because each premature retry costs a request. Any progress ends it early.
 _MIN_TIMEOUT_SECONDS = 30.0
 _MAX_TIMEOUT_SECONDS = 120.0
 _RETENTION_SECONDS = 600.0
@@ -70,7 +70,7 @@ _PEER_REASONS = frozenset(
 class Scope(Enum):
     REQUEST = "request"
     UNDECIDED = "undecided"
-    """The request's, unless it goes on to succeed on another instance."""
+    """The failure counts as the request's own, unless the request then succeeds on another instance."""
     MODEL = "model"
     PAIR = "pair"
     INSTANCE = "instance"
@@ -169,7 +169,7 @@ class Ledger:
     Requests use a suspended target only as a last resort. Methods that add evidence return whether they started a suspension.
 
     Attributes:
-        foreign: The suspensions of other routers, which also end them.
+        foreign: Suspensions that other routers have started. Those routers also end them.
     """
 
     def __init__(self) -> None:
@@ -179,7 +179,7 @@ class Ledger:
         self._progressed_after: dict[str, float] = {}
 
     def note_success(self, targets: Iterable[Target], model: str) -> None:
-        """Clear targets that produced output for a model. That says nothing about their other models."""
+        """Clear the failures of instances and pairs that produced output for a model. Their other models are unaffected."""
         for target in targets:
             self._errors.get(model, {}).pop(target, None)
             if isinstance(target, str):

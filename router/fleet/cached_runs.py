@@ -1,4 +1,4 @@
-"""A router's copy of the runs in one rank's prefix cache. Pure."""
+"""A router's copy of one rank's prefix cache, kept as *runs*: sequences of consecutive blocks of a prompt. Pure."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class CachedRuns:
         return self.count_leading(hashes, start)
 
     def walk(self, hashes: Sequence[int]) -> Iterator[tuple[int, int]]:
-        """Yield the key of each run that the leading blocks are in, and their number there."""
+        """Yield the key of each run that a prompt's cached prefix passes through, and the number of its blocks in that run."""
         position = 0
         while position < len(hashes) and (run := self.by_key.get(hashes[position])) is not None:
             num_common = _count_common(run, hashes, position)
@@ -94,7 +94,7 @@ class CachedRuns:
             position += num_common
 
     def find_run(self, block: int) -> Run | None:
-        """Return the run with any one block. This may scan them all."""
+        """Return the run that contains ``block``, at any position. This may scan all runs."""
         packed = (block % (1 << 64)).to_bytes(HASH_BYTES, "little")
         return self.by_key.get(block) or next((run for run in self.by_key.values() if packed in run.hashes), None)
 

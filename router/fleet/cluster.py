@@ -101,12 +101,13 @@ class Cluster:
         self.shared.subscribers.append(lambda: self.suspensions.apply(clock.now()))
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
-        self._listings: Listings | None = None  # It exists once polling has begun.
+        self._listings: Listings | None = None  # None until the directory is first polled.
         self._listed_at = clock.now()
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
-        self._gaps: dict[str, tuple[str, float]] = {}  # By model: the cause, and since when. Infinity once it is logged.
+        # Why each model cannot be disaggregated, and since when (infinity once logged).
+        self._gaps: dict[str, tuple[str, float]] = {}
         self._logged_stall_at = -math.inf
         self.ids = IdSource()
         self.rng = Random()
@@ -200,7 +201,7 @@ class Cluster:
         return may_be_lag(error) and self.running.has_just_stalled(started)
 
     def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
-        """Take out of service whatever a failure on ``pair`` is evidence against."""
+        """Stop routing to the instance, pair or model that caused a failure on ``pair``."""
         self.evidence.report_failure(pair, error, model)
 
     def set_link_health(self, health: LinkHealth) -> None:

@@ -24,7 +24,7 @@ def assess_models(registry: Registry) -> dict[str, Coverage]:
     found = dict[str, Coverage]()
     named = {engine for engine, model in listed if model != ANY_MODEL}
     for engine, model in listed:
-        if model == ANY_MODEL and engine in named:  # Instances whose models are unknown count for all of the others.
+        if model == ANY_MODEL and engine in named:  # An instance with unknown models is counted under every named model.
             continue
         num_prefill, num_decode = (len(set(registry.list_ready(model, engine, side))) for side in (0, 1))
         why = None if any(registry.find_ready(model, engine)) else _explain(registry, engine, model, num_prefill, num_decode)

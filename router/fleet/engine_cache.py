@@ -65,8 +65,8 @@ class EngineCache:
         self.wants_totals = False
         self.runs = CachedRuns()
         self.ranks: list[EngineCache] = []
-        self._by_engine_hash: dict[int, int] = {}  # Only the blocks from `add`.
-        self._num_aliases = Counter[int]()  # By block: its engine hashes besides the first.
+        self._by_engine_hash: dict[int, int] = {}  # Maps the engine's hashes to the router's, for blocks from `add`.
+        self._num_aliases = Counter[int]()  # How many additional engine hashes map to each block.
 
     @property
     def block_tokens(self) -> int:
@@ -164,7 +164,7 @@ class EngineCache:
         return build_map("engine", range(counts.total), describe, wanted)
 
     def _describe_cached(self, slots: Sequence[int], now: float) -> Columns:
-        """Describe ``slots``, which ascend."""
+        """Return the block map's columns, such as namespace and age, for ``slots``, which must be in ascending order."""
         namespaces: list[Namespace | None] = []
         ages: list[float] = []
         first_slot = 0

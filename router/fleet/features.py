@@ -66,7 +66,7 @@ def _check_report(seen: Observation, report: FeatureReport) -> Iterator[FeatureO
         is_wanted = name == OptionalFeature.AUDITS and seen.is_audited
         yield FeatureOff(name, reason, each.expected and not is_wanted)
     if Feature.RESUME not in seen.announced and any(each.feature == OptionalFeature.FAILOVER for each in report.off):
-        return  # Without trails, their headers do not matter.
+        return  # Failover is already off, so it does not matter whether a proxy drops its headers.
     if dropped := PROBE_HEADERS.keys() - report.headers:
         reason = f"a proxy removes {' and '.join(sorted(dropped))} from the requests to it"
     elif dropped := PROBE_HEADERS.keys() - seen.returned_headers:

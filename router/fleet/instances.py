@@ -40,7 +40,8 @@ class KvFormat:
             return FingerprintMismatchError(what, why=render_differences(found), hint=suggest_fix(found, hint))
         found = differences(self.layout, other.layout) if self.layout and other.layout else []
         theirs = dict(other.settings)
-        if self.engine == VLLM and self.fingerprint and other.fingerprint:  # They show whether the block sizes must match.
+        # The fingerprints show whether the block sizes must match.
+        if self.engine == VLLM and self.fingerprint and other.fingerprint:
             theirs.pop("block_size", None)
         found += [FieldDifference(name, ours, theirs[name]) for name, ours in self.settings if theirs.get(name, ours) != ours]
         return (
@@ -125,7 +126,8 @@ class Pair:
         """The longest sequence that fits into empty pools, including the first output token, which prefill does not store."""
         layout = self.decode.kv_format.layout
         if layout and self.prefill.name == self.decode.name and self.decode.max_tokens < math.inf:
-            return self.decode.max_tokens // (2 * layout.block_tokens) * layout.block_tokens  # It holds the prompt twice.
+            # A single pool holds both the source and the target of the hand-off.
+            return self.decode.max_tokens // (2 * layout.block_tokens) * layout.block_tokens
         return min(self.decode.max_tokens, self.prefill.max_tokens + 1)
 
     def __str__(self) -> str:

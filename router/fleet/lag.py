@@ -39,7 +39,7 @@ class RunningClock:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ticked_at = 0.0  # On the loop's clock.
         self._lost_seconds = 0.0
-        self._stalls: list[tuple[float, float, float]] = []  # The start, the end and the time lost before the start.
+        self._stalls: list[tuple[float, float, float]] = []  # Each stall's start, its end, and the total time lost before it.
 
     def now(self) -> float:
         return self._clock.now() - self._lost_seconds - self._measure_stall()
@@ -54,7 +54,7 @@ class RunningClock:
         return lost
 
     def count_running(self, since: float) -> float:
-        """Return the seconds after ``since`` in which the router ran."""
+        """Return the seconds after ``since`` in which the router's event loop was running."""
         return self._clock.now() - since - self.count_lost(since)
 
     def has_just_stalled(self, since: float) -> bool:

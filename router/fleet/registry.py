@@ -48,7 +48,8 @@ class Registry:
         self._table = PairTable(self.records, self._unlisted)
         self._nodes: tuple[NodeInfo, ...] = ()
         self._newest: dict[NodeId, NodeInfo] = {}
-        self._incarnations: dict[NodeAddress, int] = {}  # Where several share a name, the listing in which each first appeared.
+        # The listing in which each incarnation first appeared, if several share a name.
+        self._incarnations: dict[NodeAddress, int] = {}
         self._num_listings = 0
         self._past_capacity: dict[tuple[str, float], float] = {}  # (model, max tokens) of removed pairs, with the time.
         self._first_ready_at = math.inf
@@ -144,7 +145,7 @@ class Registry:
             return False
         before = status.state, str(status.error)
         self._table.apply_probe(status, result, now)
-        if status.report and not status.error:  # Unlike a health check, a hand-off has run both engines.
+        if status.report and not status.error:  # A hand-off probe proves that both engines work, unlike a health check.
             self.ledger.note_success(pair.key, pair.model)
         self._check_started(now)
         return before != (status.state, str(status.error))
@@ -181,7 +182,7 @@ class Registry:
                 record.cooldown_seconds if is_repeat else 0, _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS
             )
             record.cooldown_until = now + record.cooldown_seconds
-            self._table.statuses[name, name].next_probe = -math.inf  # Ahead of any backlog of routine checks.
+            self._table.statuses[name, name].next_probe = -math.inf  # Probe it ahead of any backlog of routine checks.
 
     def set_paused(self, name: str, *, is_paused: bool) -> None:
         """Start or end an unlimited cooldown. A paused instance stays ready, but only gets requests as a last resort."""

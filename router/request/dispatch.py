@@ -47,7 +47,7 @@ T = TypeVar("T")
 _LOST_SECONDS = 2.0
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
-# These only start the next step, before an attempt has output.
+# Events that only start the next step. They carry no output, so they skip admission and progress bookkeeping.
 _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
 
@@ -61,7 +61,7 @@ class Run(Generic[T]):
         only: Use this pair instead of consulting the policy, and do not report its failures to the registry.
 
     Attributes:
-        recall: Stops output that bypasses the run on another thread, and reports it. It precedes every decision.
+        recall: Takes the stream back from the native relay and counts what it sent. It is called before every decision.
         client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
         current_move: The move that has started, until its target has taken over or the request has stayed.
         destination: The pair on which a rehearsed move or failover continues.
@@ -184,7 +184,8 @@ class Run(Generic[T]):
         Raises the KvferryError that ended the request.
         """
         self._cluster.stall_listeners[self] = self._leave_stalled
-        self._start_timer(min(self._rules.deadline, self._arrived + self._idle_seconds))  # It cannot expire sooner.
+        # The request cannot time out before this.
+        self._start_timer(min(self._rules.deadline, self._arrived + self._idle_seconds))
         try:
             self._execute(self._machine.start())
             while self._end is None:
@@ -215,7 +216,10 @@ class Run(Generic[T]):
             await self._outputs.wait_until_drained()
 
     def keep_alive(self, output: T) -> None:
-        """Pass on output that is not progress. It is dropped before any other, so that the request can still be retried."""
+        """Queue a keep-alive for the client.
+
+        Before the first real output it is dropped, so that the request can still be retried.
+        """
         if self.has_output and not self._outputs.is_full and self._steps.is_in_step():
             self._outputs.items.append(output)
             self._outputs.readable.set()
@@ -269,7 +273,7 @@ class Run(Generic[T]):
             self._handle(steps.TookOver())
 
     def stay(self, error: KvferryError | None = None) -> None:
-        """Call off the move, if there is one."""
+        """Cancel the current move, if there is one, so that the request continues on its source instance."""
         if self.current_move:
             self._handle(steps.Stayed(error))
 
@@ -415,7 +419,7 @@ class Run(Generic[T]):
                 except KvferryError as error:
                     if move := self.find_hold():
                         move.has_lost_source = True
-                    await self._wait_while_held()  # The failure of a source matters only if the request stays.
+                    await self._wait_while_held()  # During a move, a failure of the source matters only if the move fails too.
                     if part is Part.CHOICE or self._end:
                         raise error from None
                     has_stalled = self._now() < self._rules.deadline and self._cluster.running.has_just_stalled(started)
@@ -498,7 +502,7 @@ class Run(Generic[T]):
         """Retry elsewhere if possible. A hung instance is left only once, because the request may be what hangs engines."""
         part = self.feedback.find_part(name)
         is_down = isinstance(error, StoppingError)
-        if part is not None and self.origin:  # The source of the move is the better place.
+        if part is not None and self.origin:  # The move's target has stalled, so the request stays on its source.
             self.stay(error)
             return
         if part is None or (self._has_left_stalled and not is_down) or self._demand.only:
@@ -518,7 +522,8 @@ class Run(Generic[T]):
             return
         self._has_left_stalled |= not is_down
         error = locate_error(error, part, self.pair)
-        if self.pair and streaming_from and streaming_from.can_prove:  # The others may refuse it, and this one may recover.
+        # Move instead of failing over: other instances may refuse, and this one may recover.
+        if self.pair and streaming_from and streaming_from.can_prove:
             self._blame(part, error)
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
             self.current_move = Move(self.pair, self._attempt, self.feedback, target=None, offer=None, seconds=math.inf)
@@ -533,7 +538,8 @@ class Run(Generic[T]):
             self._cluster.count_handoff(event.error)
 
     def _blame(self, part: Part, error: KvferryError) -> None:
-        if self.offer and error.where.stage is Stage.HANDOFF:  # The pair's prefill instance had no part in it.
+        # The KV came from the move's source, so the pair's prefill instance is not at fault.
+        if self.offer and error.where.stage is Stage.HANDOFF:
             return
         if self.pair is not None and self._only is None:
             self._failures.blame(self.pair, part, error, self._demand.model)

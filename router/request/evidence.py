@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class Evidence:
-    """The effects of requests on the standing of instances and pairs."""
+    """Suspends or clears instances and pairs according to the outcomes of their requests."""
 
     def __init__(self, registry: Registry, clock: Clock) -> None:
         self._registry = registry
@@ -26,7 +26,10 @@ class Evidence:
         self._clock = clock
 
     def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
-        """Suspend what the error is evidence against. An error that names neither instance counts against the pair."""
+        """Stop routing to the instance, pair or model that caused this error.
+
+        An error that names neither instance counts against the pair.
+        """
         scope = find_scope(error)
         peer = error.where.peer
         now = self._clock.now()
@@ -42,7 +45,10 @@ class Evidence:
                 self._registry.pair_failed(pair, error, now)
 
     def report_success(self, pair: Pair, demand: Demand) -> None:
-        """Clear a pair that has produced output. Tokenizing does not count, because it works while the engine hangs."""
+        """Clear the failures of a pair that has produced output.
+
+        Tokenizing does not count, because it works while the engine hangs.
+        """
         if demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes:
             self._ledger.note_success((*pair.key, pair.key), demand.model)
             for name in pair.key:

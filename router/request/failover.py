@@ -9,7 +9,7 @@ __all__ = ["cannot_continue", "explain_failure", "has_other_weights"]
 
 
 def cannot_continue(origin: Instance, other: Instance) -> bool:
-    """Return whether ``other`` must have no part in continuing a stream of ``origin``, going by their announcements."""
+    """Return whether the announcements of ``other`` and ``origin`` show that ``other`` cannot continue a stream of ``origin``."""
     needs_plugin = origin.can_resume and (other.role.decodes or other.kv_format.engine == SGLANG)
     return has_other_weights(origin, other) or (needs_plugin and not other.can_resume)
 
@@ -22,7 +22,7 @@ def has_other_weights(one: Instance, other: Instance) -> bool:
 
 
 def explain_failure(error: KvferryError, obstacle: str) -> KvferryError:
-    """Add to the error that interrupted a stream why the stream did not continue."""
+    """Return the error that interrupted a stream, extended with the reason why no failover was possible."""
     why = "; ".join(filter(None, (error.why, f"failover was not possible: {obstacle}")))
     return type(error)(error.what, where=error.where, why=why, hint=error.hint, field=error.field)
 

@@ -15,7 +15,7 @@ __all__ = ["Feedback"]
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 _PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})')
 _CACHED_TOKENS = re.compile(rb'"(?:cached|remote_prefill_cached|cache_read_input)_tokens": ?(\d{1,9})')
-# The Messages API leaves these out of its input tokens.
+# The Messages API reports cached tokens separately from its input tokens.
 _CACHE_INPUT_TOKENS = re.compile(rb'"cache_(?:read|creation)_input_tokens": ?(\d{1,9})')
 _OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})')
 
@@ -95,7 +95,7 @@ class Feedback:
 
 
 def _find_count(pattern: re.Pattern[bytes], body: bytes) -> int | None:
-    """Return the last match. Looking behind the usage first saves scanning the generated text."""
+    """Return the token count in the pattern's last match. The search starts at the usage, to skip the generated text."""
     start = body.rfind(b'"usage"')
     found = (start > 0 and pattern.findall(body, start)) or pattern.findall(body)
     return int(found[-1]) if found else None

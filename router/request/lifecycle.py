@@ -68,7 +68,7 @@ __all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
 
 
 class State(Enum):
-    __hash__ = object.__hash__  # As for Part.
+    __hash__ = object.__hash__  # Enum's own hash is Python code, and each event needs several hashes.
 
     CHOOSING = "choosing"
     GRANTING = "granting"
@@ -281,7 +281,8 @@ class Attempts:
         is_optional = self._source is not None and not self._source.is_failover
         if is_optional or self._has_followed(event):
             return [*commands, *self._stay_or_end(event.error)]
-        if isinstance(event.error, RefusedError) and not self._has_token:  # Each instance refuses only once, which bounds these.
+        # Each instance refuses only once, so these retries are bounded.
+        if isinstance(event.error, RefusedError) and not self._has_token:
             commands.append(Retry(event.part, event.error))
             wait = 0.0
         elif self._may_retry(event, now):
@@ -310,7 +311,7 @@ class Attempts:
         self._rollout_since = None
 
     def _move(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """Hold the decode step, and start another attempt at once."""
+        """Start a move: keep the current decode step running with its output held back, and start another attempt at once."""
         assert isinstance(event, Moved)  # noqa: S101 - guaranteed by the transition table
         if self._source is not None:
             raise InternalError("the request is already moving")
@@ -340,7 +341,7 @@ class Attempts:
         return [*self._stop("the request stays"), *self._stay_or_end(event.error)]
 
     def _stay_or_end(self, error: KvferryError | None) -> list[Command]:
-        """Go on with the held attempt if there is one, and otherwise end the request."""
+        """Return to the source of the current move if there is one, and otherwise end the request."""
         source = self._source
         if source is None:
             return self._end(error)

@@ -1,4 +1,4 @@
-"""Keeps one request's failures across attempts: what they rule out, what they show, and how the client learns of them."""
+"""Records one request's failures, to decide which instances to avoid or blame and which error the client gets."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class RequestFailures:
         self._suspects: dict[str, KvferryError] = {}  # Healthy instances on which the request has failed.
         self._last_error: KvferryError | None = None
         self._refusals: dict[str, tuple[float, KvferryError]] = {}  # When and why each instance has refused to continue it.
-        self._resumed_after: KvferryError | None = None  # Why it has left the instance that served it before, if it has.
+        self._resumed_after: KvferryError | None = None  # The failure that made the request leave its previous instance, if any.
 
     def find_avoided(self, demand: Demand | None = None) -> Failures:
         """Return what the next attempt must or should avoid.
@@ -84,7 +84,10 @@ class RequestFailures:
         return interruption.pair if origin.kv_format.engine == SGLANG else Pair(origin, origin)
 
     def may_wait(self) -> bool:
-        """Return whether a failover without instances should wait for one. After a refusal, the fleet has moved on."""
+        """Return whether a failover that has no instance should wait for one.
+
+        It does not wait once an instance has refused it.
+        """
         interruption = self._interruption
         if interruption is None or not interruption.instance.can_prove or self._refusals:
             return False
@@ -113,7 +116,7 @@ class RequestFailures:
         return has_alternative(self._cluster.registry, demand, excluded)
 
     def blame(self, pair: Pair, part: Part, error: KvferryError, model: str) -> None:
-        """Report a failure that may not be the request's own."""
+        """Report a failure that an instance or pair may have caused, so that other requests can avoid it."""
         self._cluster.report_failure(pair, error, model)
         scope = find_scope(error)
         peer = error.where.peer
@@ -139,7 +142,7 @@ class RequestFailures:
         return f"{error.what}: {error.why}".removesuffix(": ") if error else ""
 
     def note_stay(self, error: KvferryError | None) -> None:
-        """End a move that has left the request where it was. Only its refusals are remembered, for the next one."""
+        """Record that a move has failed. Only the refusals are remembered, so that the next move avoids those instances."""
         self._note_refusal(error)
         self._failures = Failures()
         self._suspects.clear()
@@ -180,7 +183,8 @@ class RequestFailures:
                 error = explain_failure(interruption.error, self._describe_obstacle(error, interruption.instance))
         elif self._resumed_after and isinstance(error, InvalidRequestError):  # Its first instance had accepted the request.
             error = explain_failure(self._resumed_after, error.what)
-        elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):  # It got no second opinion.
+        # No other instance could try the request, so the client gets the engine's error.
+        elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):
             error = self._last_error
         return locate_error(error, _PARTS.get(error.where.stage, Part.CHOICE), pair)
 

@@ -24,17 +24,21 @@ class Step(msgspec.Struct):
 
 
 class StepTasks:
-    """The live steps of one request. A step that another one's last event starts takes over its task, which saves a new one."""
+    """The live steps of one request. When a step's last event starts another step, that one reuses its task."""
 
     def __init__(self) -> None:
         self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
         self._tasks: dict[Part, asyncio.Task[None]] = {}
         self._free: asyncio.Task[None] | None = None  # The task of the step that is reporting its last events.
-        self._next: Step | None = None  # The step that it will run.
-        self._held: asyncio.Task[None] | None = None  # A decode step that runs on, but is not live.
+        self._next: Step | None = None  # The step that `_free` will run next.
+        # The decode step of a move's source. It keeps running, but its events are not reported.
+        self._held: asyncio.Task[None] | None = None
 
     def is_in_step(self) -> bool:
-        """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
+        """Return whether the calling task is a live step.
+
+        Callers must not keep the task: once cancelled, it would form a reference cycle.
+        """
         return asyncio.current_task() in self._tasks.values()
 
     def start(self, step: Step) -> None:

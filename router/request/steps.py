@@ -42,7 +42,7 @@ __all__ = [
 class Part(Enum):
     """A step of an attempt that can fail or be cancelled."""
 
-    __hash__ = object.__hash__  # Enum's own is Python code, and each event needs several hashes.
+    __hash__ = object.__hash__  # Enum's own hash is Python code, and each event needs several hashes.
 
     CHOICE = "choice"
     GRANT = "grant"
@@ -128,7 +128,7 @@ class TookOver(msgspec.Struct, frozen=True):
 
 
 class Stayed(msgspec.Struct, frozen=True):
-    """The move is called off, because of ``error`` or because its source has finished or recovered."""
+    """The move is cancelled, because of ``error`` or because its source has finished or recovered."""
 
     error: KvferryError | None = None
 
@@ -209,15 +209,15 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """Hold this attempt, which has not failed. The next one continues its output."""
+    """Start a move: hold back the output of this attempt, which has not failed. The next attempt continues that output."""
 
 
 class ReleaseSource(msgspec.Struct, frozen=True):
-    """End the held attempt."""
+    """End the attempt on the move's source, because the target has taken over."""
 
 
 class RestoreSource(msgspec.Struct, frozen=True):
-    """End this attempt, which has failed with ``error`` if that is set. The held one goes on."""
+    """End the attempt on the move's target, and continue the one on its source. ``error`` is the target's failure, if any."""
 
     error: KvferryError | None
 

@@ -15,7 +15,7 @@ from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
 
 __all__ = ["Candidate", "Option", "Span", "Timeline"]
 
-# Per side. This keeps the cost of a request independent of the size of the fleet.
+# Unchosen instances to record for each role. The limit keeps the cost of a request independent of the size of the fleet.
 _MAX_ALTERNATIVES = 4
 
 

@@ -46,7 +46,7 @@ def split_ttft(
     """Return the seconds of every stage. ``pair`` and ``report`` are those of the request's last attempt."""
     spans = [span for span in timeline.spans if span.start <= first_token_at]
     if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
-        report = None  # It describes a later hand-off.
+        report = None  # The report is about the hand-off of a failover after the first token.
     seconds = _NO_SECONDS.copy()
     position = arrived
     for stage, boundary in _list_boundaries(timeline, spans, first_token_at, pair, report):
@@ -61,7 +61,7 @@ def _list_boundaries(
     timeline: Timeline, spans: list[Span], first_token_at: float, pair: Pair, report: HandoffReport | None
 ) -> list[_Boundary]:
     boundaries: list[_Boundary] = []
-    calls: dict[str, Span] = {}  # Those of the latest attempt.
+    calls: dict[str, Span] = {}  # The engine calls of the latest attempt, by span name.
     waiting = TtftStage.QUEUE
     for span in spans:
         if span.name == "lookup":
@@ -84,7 +84,8 @@ def _list_boundaries(
         prefill_ready = decode_ready
     busy = report.transfer_seconds if report else 0.0
     tail = report.tail_seconds if report else 0.0
-    if pair.decode.kv_format.engine == SGLANG:  # It starts once decode has the request, and responds after the transfer.
+    # SGLang prefills once decode has the request, and responds only after the transfer.
+    if pair.decode.kv_format.engine == SGLANG:
         prefill_ready = max(prefill_ready, decode_ready)
         prefilled = min(prefill.end, first_token_at) - tail
     else:

@@ -11,7 +11,7 @@ from kvferry.router.fleet.instances import REFERENCE
 __all__ = ["Demand", "Failures"]
 
 
-@dataclass(slots=True)  # Nothing modifies it, but a frozen one takes four times as long to create.
+@dataclass(slots=True)  # It is never modified, but a frozen dataclass takes four times as long to create.
 class Demand:
     """What a request needs from the instances that serve it.
 
@@ -48,7 +48,10 @@ class Demand:
     block_hashes: Mapping[int, Sequence[int]] = field(default_factory=dict)
 
     def release_hashes(self) -> None:
-        """Free the hashes of a request that is streaming, and keep their block sizes. They take an eighth of its body."""
+        """Free the hashes of a request that is streaming, and keep their block sizes.
+
+        They take an eighth of the memory of its body.
+        """
         if isinstance(self.block_hashes, dict):
             self.block_hashes.update(dict.fromkeys(self.block_hashes, ()))
 

@@ -16,12 +16,12 @@ from kvferry.router.scheduling.forecast import Forecast, Prediction
 __all__ = ["Flight", "Progress"]
 
 _MIN_TPOT_TOKENS = 4
-# Hand-offs with a smaller expected hit show the size of the KV, and the others how much of a hit is real.
+# Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
 _MAX_SIZING_HIT = 0.3
 
 
 class Progress(Enum):
-    __hash__ = object.__hash__  # Enum's own is Python code.
+    __hash__ = object.__hash__  # Enum's own hash is Python code, which is slower.
 
     DISPATCHED = "dispatched"
     PREFILL_DONE = "prefill_done"
@@ -114,7 +114,7 @@ class Flight:
 
         With ``is_sending``, the request remains load on the prefill instance until :meth:`release_prefill`.
         """
-        if self.demand.needs_handoff:  # Such an engine responds only after the transfer.
+        if self.demand.needs_handoff:  # SGLang's prefill instance responds only after the transfer.
             now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
             self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)

@@ -159,7 +159,7 @@ class Forecast:
         misses = backlog.streams.predict_misses(
             lengths, now + plan.queue, plan.compute, step=step, slack=slack, limit=limit, now=now
         )
-        if backlog.num_foreign:  # Their ages are unknown. The shorter a response, the less likely it is to be running.
+        if backlog.num_foreign:  # Other routers' responses have unknown ages. A shorter one is less likely to be running.
             num_needed = plan.compute / slack
             weight = min(1.0, num_needed / self.profile.output_tokens.value)
             misses += backlog.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)
@@ -181,7 +181,7 @@ class Forecast:
         return (self._computes.get(missing) or self._predict_typical(missing)) * record.backlog.get_slowdown(self._now)
 
     def _assess_batch(self, backlog: Backlog) -> tuple[float, float]:
-        """Return the time of a step with this request, and the tokens of the others."""
+        """Return the time of a decode step with this request in the batch, and the tokens of the batch's other requests."""
         held = backlog.decode_tokens + backlog.num_foreign * self.profile.prompt_tokens.value
         fixed, per_request, per_token = self.profile.step.coefficients
         return fixed + per_request * (backlog.num_decodes + backlog.num_foreign + 1) + per_token * (held + self.num_tokens), held

@@ -52,7 +52,8 @@ class RoutingHistory:
         find = self._instances.current.get
         find_older = self._instances.previous.get
         for key, ratio in reversed(prefixes):
-            if (names := find(key) or find_older(key)) is not previous and names:  # Most prefixes share them with the next.
+            # Neighbouring prefixes usually share one set of instances, which is applied only once.
+            if (names := find(key) or find_older(key)) is not previous and names:
                 previous = names
                 for name in names:
                     hits.setdefault(name, ratio)

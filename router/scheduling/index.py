@@ -22,9 +22,9 @@ log = logging.getLogger(__name__)
 # (`kvferry bench directory`).
 _LOOKUP_SECONDS = 0.05
 _LOOKUP_BLOCKS = 512
-# Up to this many keys are all looked up.
+# A prompt with at most this many blocks has all of its keys looked up.
 _MAX_KEYS = 256
-# With more, a hit is underestimated by at most these parts of the uncached rest and of the whole prompt.
+# A longer prompt is sampled. Its hit is underestimated by at most these fractions of the uncached rest and of the whole prompt.
 _MAX_ERROR_OF_REST = 1 / 16
 _MAX_ERROR_OF_PROMPT = 1 / 64
 _PAUSE_SECONDS = 5.0

@@ -125,7 +125,7 @@ class Joint(PlacementPolicy):
 
         senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
         receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
-        hosts: list[Record] = []  # Of a local prefill.
+        hosts: list[Record] = []  # The decode instances that may run a local prefill.
         if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
             takes_any = self.prefills_on_decodes or not senders
             hosts = receivers if takes_any else [each for each in receivers if each.instance.role.prefills]
@@ -146,7 +146,7 @@ class Joint(PlacementPolicy):
                 options += found
                 best = min(found, key=_FIRST)[1]
                 receivers = [best.decode]  # Outside its own rack, every sender has about the same best receiver.
-                # Behind a healthy sender without streams, the others can only save the transfer.
+                # If this sender is healthy and decodes nothing, a worse prefill plan can win only by saving transfer time.
                 if not record.backlog.streams and forecast.network.get_health(record.instance, best.decode.instance) == 1:
                     max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
         return self._apply_bound(options) if self.tpot_objective else options
@@ -265,6 +265,6 @@ def _shortlist(
         if demand.prefetched_at:
             warm.sort(key=lambda each: each.instance.name != demand.prefetched_at)
         warm.sort(key=lambda each: hits[each.instance.name], reverse=True)
-    if degraded:  # These tend to be idle, and must not crowd out the others.
+    if degraded:  # Instances with degraded links tend to be idle, and must not fill the shortlist.
         idle[1:] = sorted(idle[1:], key=lambda each: each.instance.label in degraded)
     return list(dict.fromkeys(warm[:_NUM_WARM] + idle[:_NUM_IDLE]))

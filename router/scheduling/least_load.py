@@ -19,7 +19,7 @@ _DEGRADED_COST = 8.0
 # Bounds the search if the whole fabric is degraded.
 _MAX_DEGRADED_PER_PREFILL = 32
 _MAX_DEGRADED = 512
-# In requests. Other instances with an equal hit may have it only on disk.
+# The instance that has prefetched the prefix gets a bonus of this many requests. Others may have the same hit only on disk.
 _PREFETCH_BONUS = 1.5
 _RANK = itemgetter(0, 1, 2)
 _LAST_CHOSEN = attrgetter("last_chosen")
@@ -71,7 +71,8 @@ def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -
     by_load = defaultdict(list)
     for record in records:
         num_requests = record.load
-        if record.backlog.num_foreign and record.instance.role.decodes:  # A count of prefills is outdated too soon.
+        # Other routers' requests count only for decode, because a count of prefills is soon outdated.
+        if record.backlog.num_foreign and record.instance.role.decodes:
             num_requests += record.backlog.num_foreign
         if record.instance.name in hits:
             hit = hits[record.instance.name]

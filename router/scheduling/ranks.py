@@ -55,7 +55,7 @@ class RankHistory:
     """A map from an instance and a recent prefix to the ranks that received it. A prefix is (hash, fraction of the prompt)."""
 
     def __init__(self, max_prefixes: int = 200_000) -> None:
-        self._ranks = RecentHashes[int](max_prefixes)  # Bit masks.
+        self._ranks = RecentHashes[int](max_prefixes)  # Each value is a bit mask of ranks.
 
     def match(self, name: str, prefixes: Sequence[tuple[int, float]], num_ranks: int) -> list[float]:
         """Return the fraction of the prompt that each rank has received before."""

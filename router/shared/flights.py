@@ -37,7 +37,7 @@ class Stream(Protocol):
     async def append(self, data: bytes) -> None: ...
 
     async def read(self, after: bytes, max_entries: int, *, waits: bool) -> Sequence[tuple[bytes, bytes]]:
-        """Return the entries behind a position, of which ``b"0"`` is the first. With ``waits``, wait briefly for one."""
+        """Return the entries after a position, or all for ``b"0"``. With ``waits``, wait briefly for one."""
 
 
 class FlightExchange:
@@ -93,7 +93,7 @@ class FlightExchange:
             try:
                 entries = await stream.read(position, _PAGE_SIZE, waits=is_live)
             except KvferryError:
-                # The next server may have another clock, from which it derives positions.
+                # Read from the start again. Redis derives positions from its clock, and a new primary may have another.
                 position = b"0"
                 is_live = False
                 await asyncio.sleep(_RETRY_SECONDS)

@@ -1,4 +1,4 @@
-"""What each running router repeats about itself: its requests, its queues, and the instances that it avoids."""
+"""The status that each running router publishes periodically: its requests, its queues, and the instances that it avoids."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Peers:
         return total
 
     def has_stopped(self, router_id: str) -> bool:
-        """Return whether a router has had the time to report, and has not."""
+        """Return whether another router has stopped, because its report is overdue."""
         is_missing = router_id != self._shared.router_id and self._topic.get(router_id) is None
         return is_missing and self._shared.has_been_connected(_STATUS_SECONDS)
 

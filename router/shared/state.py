@@ -122,7 +122,7 @@ class SharedState:
         try:
             while await self._exchange(store):
                 pass
-        except Exception as error:  # The router serves on with what it knows.
+        except Exception as error:  # The router keeps serving with its local copy.
             if not self._has_failed:
                 is_bug = not isinstance(error, KvferryError)
                 log.warning("cannot share state with other routers: %s", redact(str(error)), exc_info=is_bug)
@@ -150,7 +150,7 @@ class SharedState:
         self._position = page.position
         self._clock_offset = page.time - self._now()
         for change in page.changes:
-            if change.topic in self._topics:  # A later release may have more.
+            if change.topic in self._topics:  # A router of a later release may send unknown topics.
                 self._topics[change.topic].receive(change)
         return page.has_more or has_lost_data or len(sent) == MAX_CHANGES
 

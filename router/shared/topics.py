@@ -118,7 +118,7 @@ class Topic(Generic[T]):
         if now >= self._next_expiry:
             for key in [key for key, entry in self._entries.items() if entry.expires_at <= now]:
                 del self._entries[key]
-                if self.unsent:  # Sending it would drop an entry that another router has renewed.
+                if self.unsent:  # Sending the expired key would delete an entry that another router has renewed.
                     self.unsent.discard(key)
             self._next_expiry = min((entry.expires_at for entry in self._entries.values()), default=math.inf)
         if (num_excess := len(self._entries) - self._max_entries) > 0:

@@ -71,7 +71,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._end = EndDetector(self._call.path, has_finished=has_finished)
         self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
-        self._has_token = False  # Until then no event bypasses the run, which times the first token.
+        self._has_token = False  # Before the first token, every event passes through the run, which measures the TTFT.
         self._now = backend.cluster.clock.now
         self._opening = b""  # Events that wait for the first output.
         self._report: asyncio.Future[HandoffReport | None] | None = None
@@ -199,7 +199,7 @@ class ProxyAttempt(ABC, Generic[M]):
             async with contextlib.aclosing(batches), contextlib.aclosing(self._backlog):
                 while batch := await self._backlog.read(batches):
                     events, is_keep_alive = batch
-                    del batch  # It would keep the prompt's IDs for as long as tokens bypass this loop.
+                    del batch  # The variable would keep the prompt's token IDs in memory while later events bypass this loop.
                     if self._backlog.has_ending:
                         self._finish_here()
                     if is_keep_alive:
@@ -225,7 +225,7 @@ class ProxyAttempt(ABC, Generic[M]):
         return b""
 
     async def _settle_withheld(self, response: Response, events: bytes, withheld: Withheld) -> bytes:
-        """Return a batch with the events that the engine has withheld from it, or raise the failure that they stand for."""
+        """Append the error or abort events that the plug-in has withheld to a batch, or raise the failure behind them."""
         self._finish_here()
         if failure := await self._judge(withheld):
             if events:
@@ -243,13 +243,14 @@ class ProxyAttempt(ABC, Generic[M]):
         if withheld.status < 500:
             return _build_refusal(self._decode, _explain_refusal(withheld.status, withheld.message)) if self._is_resumed else None
         if not (self._has_output or self._is_resumed) and self._find_failure(withheld.events.encode()):
-            return None  # It is kept as the engine's response, in case this attempt is the last.
+            return None  # The error is kept as the engine's response, in case this attempt is the last.
         return self._monitors[self._decode].client.classify_failure(withheld.message, is_internal=withheld.status == 500)
 
     async def _emit_events(self, response: Response, events: bytes) -> None:
         """Emit a batch up to the failure that it reports, if any, and then raise that."""
         if not (self._has_output or self._is_resumed or self._pair.is_aggregated):
-            # These precede the hand-off. Once the client had them, a failure of either instance could no longer be retried.
+            # Hold back the opening events, which precede the hand-off. Once the client had them, a failure could no longer be
+            # retried.
             opening, events = split_opening(events)
             self._opening += opening
             if not events:
@@ -298,7 +299,8 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def _is_ordinary(self, chunk: bytes) -> bool:
         """Return whether an HTTP chunk is mid-stream output that needs no decision, and may go straight to the client."""
-        if self._run.current_move or not self._backlog.is_empty:  # Not even a silent event may extend a moving trail.
+        # During a move, the trail must not grow, even by an event that the client does not see.
+        if self._run.current_move or not self._backlog.is_empty:
             return False
         return self._has_token and not (self._end.must_see(chunk) or has_final_event(chunk))
 

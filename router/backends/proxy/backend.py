@@ -64,13 +64,13 @@ class ProxyBackend(ABC, Generic[M]):
         self.sampler: Sampler | None = None
         self.mover = Mover(cluster, self.monitors)
         self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
-        self._watches: dict[str, asyncio.Future[None]] = {}  # Those of instances that have left but still decode.
+        self._watches: dict[str, asyncio.Future[None]] = {}  # Health checks of instances that have left but still decode.
         self._names: dict[str, str] = {}  # By URL.
         self._static: dict[str, Role] = {}
         self._absent_since: dict[str, float] = {}
         self._drained: set[str] = set()
         self._static_drains = cluster.shared.add_topic(f"{self.engine}-drains", str, HOUR, _MAX_STATIC_DRAINS)
-        self._stopping: set[str] = set()  # Those that wait for their requests to be moved before they shut down.
+        self._stopping: set[str] = set()  # Instances that wait for their requests to be moved before they shut down.
         self._stall_seconds = config.stall_timeout
         self._session = session
         self._key = EngineKey(config.engine_api_key_file)
@@ -91,7 +91,8 @@ class ProxyBackend(ABC, Generic[M]):
         first_ranks = [
             node for node in nodes if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
         ]
-        first_ranks.sort(key=lambda each: each.address.node, reverse=True)  # store0 wins over later stages.
+        # With several pipeline stages, the first stage's store is the one that is kept.
+        first_ranks.sort(key=lambda each: each.address.node, reverse=True)
         stores = {node.sidecar: node for node in first_ranks}
         for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):
             if (engine := node.engine) and engine.kind == self.engine and engine.url:
@@ -208,7 +209,7 @@ class ProxyBackend(ABC, Generic[M]):
         except KvferryError as error:
             if error.where.stage is not None and error.where.peer != address:  # The hand-off failed, not this call.
                 self.cluster.count_handoff(error)
-            # Stale means that the decode instance requested no KV.
+            # A StaleGrantError only means that the decode instance requested no KV.
             elif not (isinstance(error, StaleGrantError) or self.cluster.is_own_fault(error, started)):
                 prefill.reports_paused_until = self.cluster.clock.now() + _REPORT_PAUSE_SECONDS
             return None

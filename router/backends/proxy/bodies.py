@@ -67,7 +67,7 @@ def parse(raw: bytes | bytearray) -> Any:
     """Parse all that Python's ``json`` accepts, as the engines do: also NaN, lone surrogates and a BOM. Raises ValueError."""
     try:
         try:
-            return msgspec.json.decode(raw)  # Several times faster.
+            return msgspec.json.decode(raw)  # msgspec is several times faster than json.
         except (msgspec.DecodeError, ValueError):
             return json.loads(raw, parse_float=_parse_float, parse_constant=_NonFinite)
     except RecursionError:

@@ -94,7 +94,7 @@ class CacheMirror:
         self._stop()
 
     async def _subscribe(self) -> None:
-        import msgspec  # Most routers never need these two.
+        import msgspec  # Imported on demand, because most routers never subscribe to KV events.
         import zmq.asyncio
 
         context = zmq.asyncio.Context.instance()
@@ -147,7 +147,7 @@ class CacheMirror:
                 self._clear(is_complete=sequence == 0)
             expected = sequence + 1
             self._apply(*msgspec.msgpack.decode(payload)[1])
-            del payload  # It may be large, and the next may be long in coming.
+            del payload  # Free a large batch now, because the next one may not arrive soon.
             await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
 
     def _stop(self) -> None:

@@ -58,7 +58,8 @@ class PromptExchange:
         self._last_numbers: dict[str, int] = {}  # By router.
         self._has_synced = asyncio.Event()
         self._seeds = self._shared.add_topic("prompt_seeds", int, _SEED_SECONDS, 1)
-        self._seeds.put("seed", self.history.seed, version=(1 << 44) - time.time_ns() // 1_000_000)  # The oldest wins.
+        # The version decreases with time, so the oldest router's seed wins.
+        self._seeds.put("seed", self.history.seed, version=(1 << 44) - time.time_ns() // 1_000_000)
         self._shared.subscribers.append(self._adopt_seed)
 
     async def run(self) -> None:
@@ -116,7 +117,7 @@ class PromptExchange:
             try:
                 entries = await stream.read(position, _PAGE_SIZE, waits=True)
             except KvferryError:
-                position = b"0"  # The next server may have another clock, from which it derives positions.
+                position = b"0"  # Redis derives positions from its clock, and a new primary may have another.
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
             for entry_position, data in entries:

@@ -40,7 +40,7 @@ __all__ = ["MissLedger", "MissTracker"]
 log = logging.getLogger(__name__)
 
 _LOOKUP_SECONDS = 1.0
-# A call to a sidecar costs about a fifth of a request, so each request earns this many, and a few can be saved up.
+# Limits the store lookups that explain misses to this many per request, with a small burst. One costs a fifth of a request.
 _LOOKUPS_PER_REQUEST = 0.05
 _MAX_SAVED_LOOKUPS = 32.0
 # Attribution takes a quarter of the time in batches, because its code then stays in the CPU's caches.
@@ -81,7 +81,8 @@ class MissLedger:
         """Return the list to which the next :meth:`flush` adds a finished request's misses."""
         if self._num_lookups < _MAX_SAVED_LOOKUPS:
             self._num_lookups += _LOOKUPS_PER_REQUEST
-        if match.base and not match.base.is_finished:  # What that request does from now on explains nothing.
+        # What the earlier request does after this one has ended cannot explain this one's misses.
+        if match.base and not match.base.is_finished:
             match.base = replace(match.base)
         misses: list[Miss] = []
         self._batch.append((model, match, seen, misses))

@@ -31,7 +31,7 @@ __all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
 DIAGNOSIS_SECONDS = 1.0
 """How long a failed request waits for a check of its instance."""
 
-# For this long after a feed was refused, KV events are preferred. Trying it again discards what they have shown.
+# After an instance has refused its cache feed, KV events are used for this long. Retrying the feed discards their mirror.
 _FEED_RETRY_SECONDS = 600.0
 _MAX_SMALL_FLEET = 64
 _LARGE_FLEET_MODELS_SECONDS = 10.0

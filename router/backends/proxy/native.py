@@ -88,7 +88,7 @@ NATIVE_RELAY = web.AppKey("native_relay", NativeRelay)
 
 
 class NativeStream:
-    """The loans of one response. ``client`` is None if the router has to see each of its events."""
+    """Lends one response's connections to a relay thread. ``client`` is None if the router has to see each of its events."""
 
     def __init__(self, relay: NativeRelay, run: Run[Any], client: asyncio.Transport | None) -> None:
         self._relay = relay
@@ -101,7 +101,7 @@ class NativeStream:
         run.recall = self._recall
 
     def lend(self, engine: Source, journal: Journal | Trail | None) -> bool:
-        """Hand the stream to a thread if it is at rest. Return False if that will never be possible.
+        """Hand the stream to a thread if no output is pending. Return False if that will never be possible.
 
         The engine's response must be between two chunks, with all earlier ones handled.
         """

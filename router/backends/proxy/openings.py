@@ -1,4 +1,4 @@
-"""Tells the events that only open a stream from those that show a generated token. Pure.
+"""Distinguishes the events that only open a stream from those that carry a generated token. Pure.
 
 An unknown event counts as a token, because a stream takes the relay's fast paths only after its first token.
 """

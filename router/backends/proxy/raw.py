@@ -21,9 +21,9 @@ PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt
 
 _MAX_FIELDS = 1024
 _SHORT_BYTES = 512  # Values up to this size are always parsed.
-_MAX_PARSED_BYTES = 256 << 10  # For all longer values together.
+_MAX_PARSED_BYTES = 256 << 10  # The budget for parsing the longer values of one request.
 _MAX_OUTLINE_BYTES = 64 << 10
-# The router needs the whole value of these.
+# These fields are always parsed, because the router needs their whole values.
 _NEEDED = ("model", "lora_path", "stop", "previous_response_id", "cache_salt")
 # Objects of options, such as sampling_params and its extra_args, are read field by field.
 _OPTIONS = ("args", "params", "options")

@@ -75,7 +75,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
 
 def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
     """Return the headers for the engines. ``body_id`` is a request ID in the body, which a header of ours would override."""
-    ids = f"{random.getrandbits(192):048x}"  # They are no secret, so they need no system call.
+    ids = f"{random.getrandbits(192):048x}"  # Trace IDs are not secret, so they need no system call for randomness.
     trace = f"00-{ids[:32]}-{ids[32:]}-01"  # W3C Trace Context, so that both instances share a trace.
     headers = {"traceparent": trace, **filter_headers(exchange.headers)}
     if (given := exchange.headers.get("x-request-id")) and given.isascii():
@@ -124,7 +124,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 output = await exchange.folds.fold_events(output)  # noqa: PLW2901
             note_sent(output)
             if has_last_event(request.call.path, output):
-                exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
+                exchange.outcome = "ok"  # Set it now, because clients may disconnect as soon as they read the last event.
             await exchange.send(_annotate_events(output, request))
     if not request.is_stream and exchange.response.prepared:
         raise ProtocolError("the engine did not stream its response")

@@ -124,7 +124,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.move_targets: dict[str, int] = {}
         self.misses: MissTracker | None = None
         self.encoded: Mapping[str, msgspec.Raw] = {}
-        self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
+        self._ranks: Mapping[str, int] = {}  # The data-parallel rank of the latest attempt on each instance.
         self._backend = backend
         self.sampler = backend.sampler
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
@@ -229,7 +229,8 @@ class ProxyRequest(ABC, Generic[B]):
         hits = self._backend.history.match(self._prefixes) if self._backend.history else {}
         for name in list(hits):
             monitor = self._backend.monitors.get(name)
-            if monitor and not (monitor.has_prefix_cache or monitor.instance.role.prefills):  # SGLang's default for decode.
+            # SGLang's decode instances have no prefix cache by default.
+            if monitor and not (monitor.has_prefix_cache or monitor.instance.role.prefills):
                 del hits[name]
         return hits
 

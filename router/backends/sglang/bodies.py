@@ -76,6 +76,6 @@ def build_pair(
     common = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     common |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}
     prefill = {name: value for name, value in common.items() if name not in DECODE_ONLY_FIELDS}
-    if not prefill.get("logprobs"):  # Otherwise it asks for the prompt's logprobs.
+    if not prefill.get("logprobs"):  # With logprobs, the request also asks for those of the prompt.
         prefill.pop("echo", None)
     return splice(prefill), splice({**common, **(decode_fields or {})})

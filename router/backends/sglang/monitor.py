@@ -66,7 +66,8 @@ class Monitor(ProxyMonitor):
         self._publishers: list[str] = []
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
-        self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
+        # Cleared after a failure, because the instance may restart with other settings.
+        self._settings: list[tuple[str, str]] = []
         self._model = ""
         self._load_timestamp = 0.0
         self._alive_at = cluster.clock.now()

@@ -124,7 +124,8 @@ def _merge_details(source: Mapping[str, Any], target: dict[str, Any], *, is_last
             continue
         if name == "routed_experts" and own is not None:  # Base64 rows, one per token. Each instance has its own tokens'.
             target[name] = base64.b64encode(base64.b64decode(value) + base64.b64decode(own)).decode()
-        elif name.startswith("input_") or (own is None and is_last and not isinstance(value, float)):  # Floats are its timings.
+        # Floats are the prefill instance's timings, which are not copied.
+        elif name.startswith("input_") or (own is None and is_last and not isinstance(value, float)):
             target[name] = value
         elif name.startswith("output_") and isinstance(own, list) and value and own[:1] in ([None], [[]]):
             own[0] = value[0]  # A placeholder for the first token, which the prefill instance sampled.

@@ -58,8 +58,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
-        self._moving: dict[int, dict[str, Any] | None] = {}  # Likewise for each sample, on the instance that it is leaving.
-        self._other_samples: dict[str, dict[str, Any]] = {}  # Their kv_transfer_params, if several move.
+        # Names the KV of each moving sample on the instance that it is leaving.
+        self._moving: dict[int, dict[str, Any] | None] = {}
+        self._other_samples: dict[str, dict[str, Any]] = {}  # The kv_transfer_params of the further samples, if several move.
         self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
         self._prefilled = asyncio.Event()
         self._is_delivered = False  # A report has confirmed the hand-off, possibly before the prefill response.
@@ -118,7 +119,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             raise await self._report_crash(Part.DECODE, crash) from None
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
-        if isinstance(error, RolloutError):  # A stream has refused its rank.
+        if isinstance(error, RolloutError):  # The engine has refused the chosen data-parallel rank within a stream.
             return error
         name = self._prefill if part is Part.PREFILL else self._decode
         if name in self._refusals and (refusal := self.ranks.find_refusal(name, self._refusals[name][0])):
@@ -185,7 +186,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self, origin: Monitor, sample: int, headers: Mapping[str, str], fields: Mapping[str, str], claim: Mapping[str, Any] | None
     ) -> dict[str, Any]:
         """Return the transfer parameters of a moving sample, which are empty if its old instance kept no KV."""
-        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The request still runs there under the client's.
+        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The original request still runs there under the client's ID.
         headers = {**headers, "x-request-id": own_id}
         own_fields = {"request_id": own_id} if "request_id" in self._body else {}
         body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True, **self._get_order())
@@ -317,7 +318,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             return params
         self._feedback.note_prefill(answer)
         self._backend.overlap.note_response(self._prefill, params, self._route)
-        if not self._is_resumed:  # Its prompt is longer than the call's.
+        if not self._is_resumed:  # A resumed attempt's prompt includes earlier output, so its usage is not the client's.
             self._request.prefill_usage = usage
             self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
             if self._request.misses:
@@ -327,7 +328,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
         self._is_delivered = is_confirmed
-        if self._run.destination:  # A rehearsal blames no pair.
+        if self._run.destination:  # A move that an audit has requested counts against no pair.
             return
         if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
             self._monitors[self._decode].handoffs.note_end(

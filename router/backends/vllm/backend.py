@@ -50,7 +50,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
-        # The names of their instances, by response ID.
+        # Maps the ID of each moved response to the name of its new instance.
         self._moved_responses = cluster.shared.add_topic("moved-responses", str, DAY, _MAX_MOVED_RESPONSES)
         is_joint = config.placement is Placement.JOINT or (config.placement is Placement.AUTO and config.tpot_objective > 0)
         self._is_predictive = is_joint or bool(config.placement_plugin)

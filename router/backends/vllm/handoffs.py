@@ -37,11 +37,11 @@ class HandoffHealth:
         self._num_lost_before = 0.0
         self._num_confirmed = 0
         self.failed_models: dict[str, set[str]] = {}
-        self._models: set[str] = set()  # Unconfirmed since the last successful hand-off.
-        self._sources: set[str] = set()  # Used since the last successful hand-off.
+        self._models: set[str] = set()  # Models with unconfirmed hand-offs since the last successful one.
+        self._sources: set[str] = set()  # Sources that were used since the last successful hand-off.
         self._num_outages = 0  # How often all sources were suspended since then.
         self._streaks: dict[str, _Streak] = {}
-        self._num_suspensions: dict[str, int] = {}  # Of single sources, since their last confirmed hand-off.
+        self._num_suspensions: dict[str, int] = {}  # How often each source was suspended since its last confirmed hand-off.
 
     def note_start(self, source: str) -> None:
         self._sources.add(source)

@@ -85,7 +85,7 @@ class Monitor(ProxyMonitor):
         self.num_aborted = 0.0
         self.first_tokens: Counter[str] | None = None
         self.progressed_after = self._scraped_at = -math.inf
-        self._requests: set[object] = set()  # Those that wait for this engine alone.
+        self._requests: set[object] = set()  # The requests that are waiting only for this engine.
         self._adopted: asyncio.Task[Any] | None = None
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
@@ -193,7 +193,8 @@ class Monitor(ProxyMonitor):
                     await self._check_models(health)
                 if follows_events:
                     await self._follow_cache(may_have_restarted=next_scrape == -math.inf)
-                wants_totals = self.cache.wants_totals and not self._is_fleet_large  # There, the idle scrapes must do.
+                # A large fleet gets its totals from the routine scrapes only.
+                wants_totals = self.cache.wants_totals and not self._is_fleet_large
                 if follows_load or wants_totals or self._pending_since < math.inf or now() >= next_scrape:
                     started = now()
                     self._read_metrics(await self._scraper.scrape())

@@ -107,7 +107,7 @@ class _Instance:
 
     Attributes:
         connectors: By data-parallel rank. The only key is None if the instance has one engine.
-        obstacle: What its last response has ruled concurrent dispatch out for, if anything.
+        obstacle: Why its last response rules out concurrent dispatch, if it does.
         unranked_paths: The routes on which it has ignored the requested rank, as vLLM 0.32 does on the Responses API.
     """
 
@@ -191,7 +191,8 @@ class Overlap:
             has_room = not others
         else:
             has_room = sum(others.values()) + flight.num_tokens <= _MAX_RESERVED_FRACTION * (1 - usage) * capacity
-        if not (has_room or plan.params["may_share"]):  # The prefill instance relies on a split, and both are idle.
+        # A split prefill needs no room: its prefill instance relies on it, and both are idle.
+        if not (has_room or plan.params["may_share"]):
             return False
         self._reserved.setdefault(decode, others)[flight] = flight.num_tokens
         return True

@@ -20,7 +20,7 @@ __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v1/generate")
 
-# Each takes a request with the whole prompt to the old instance.
+# Moving a sample sends one request with the whole prompt to the old instance, so their number is limited.
 _MAX_MOVING_SAMPLES = 128
 
 
@@ -72,7 +72,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         if not self.run.is_moving:
             self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
         attempt = VllmAttempt(self, self._backend, pair)
-        # vLLM spreads a batch over its ranks.
+        # A batch gets no rank, because vLLM spreads its prompts over the ranks itself.
         if flight and self._backend.history is not None and self.call.path in SPLIT_PATHS and not is_batch(self.call.body):
             attempt.ranks.assign(flight, self._prefixes, dict.fromkeys(pair.key, self.call.headers.get(RANK_HEADER)))
         if self.call.audit:

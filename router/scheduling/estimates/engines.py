@@ -88,7 +88,7 @@ class Backlog:
     _slowdown_at: float = -math.inf
     _sample_since: float = 0.0
     _sample_size: int = 0
-    _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The sum of its features.
+    _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The summed features of the prefills in the current sample.
     streams: Streams = field(default_factory=Streams)
     used_tokens: float | None = None
     num_mirrored_decodes: int = 0
@@ -151,7 +151,7 @@ class Backlog:
         self._foreign_until = now + seconds
 
     def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
-        """Train ``fit`` with the prefill that was just removed. Pass None if its time says nothing about the engine's speed."""
+        """Train ``fit`` with the prefill that was just removed. Pass None if its time does not reflect the engine's speed."""
         total = self._sample
         total = self._sample = total and features and (total[0] + features[0], total[1] + features[1], total[2] + features[2])
         self._sample_size += 1

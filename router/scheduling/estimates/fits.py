@@ -10,7 +10,7 @@ from operator import mul, truediv
 __all__ = ["LinearFit", "Ratio", "Samples"]
 
 _RETENTION = 0.995  # Per sample, which gives a memory of about 200 samples.
-_PRIOR_WEIGHT = 0.003  # In samples.
+_PRIOR_WEIGHT = 0.003  # The prior counts as this fraction of one sample.
 _NUM_EAGER_SAMPLES = 32
 _BATCH_SIZE = 16
 _MIN_SECONDS = 1e-4
@@ -88,7 +88,7 @@ class LinearFit:
         for i, moments in enumerate(self._moments):
             for j, unit in enumerate(units):
                 moments[j] = kept * moments[j] + units[i] * unit * sum(map(mul, columns[i], columns[j]))
-        # The best multiple of the prior.
+        # Scale the prior by the factor that best fits the samples.
         scale = sum([row[-1] for row in self._moments]) / sum([sum(row[:-1]) for row in self._moments])
         equations = [[each * scale**2 for each in row[:-1]] + [row[-1] * scale + _PRIOR_WEIGHT] for row in self._moments]
         for i, row in enumerate(equations):

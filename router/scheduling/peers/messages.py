@@ -23,7 +23,10 @@ class Dispatch(Struct, omit_defaults=True):
 
 
 class Report(Struct, array_like=True):
-    """A call of the method ``name`` of a flight, with the arguments behind the time. An unknown count is -1."""
+    """Progress of a flight: the name of the ``Flight`` method that was called, and its arguments after the time.
+
+    An unknown count is -1.
+    """
 
     number: int
     name: str

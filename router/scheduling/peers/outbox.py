@@ -9,7 +9,7 @@ from functools import partial
 from kvferry.router.scheduling.peers.messages import Batch, Dispatch, Report, Route
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight
 
-# Every router replays every message, so without a limit, more routers would add no capacity. Dispatches and routes count.
+# The limit on dispatches and routes. Every router replays every message, so without it more routers would add no capacity.
 _MAX_MESSAGES_PER_SECOND = 400
 
 

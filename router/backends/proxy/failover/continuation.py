@@ -69,7 +69,7 @@ class Continuation:
         if transcript.tail:
             await self._find_seam()
         has_logprobs = is_set(original, "logprobs") if self._is_chat else original.get("logprobs") is not None
-        # The client has seen nothing of the tokens after the seam.
+        # The tokens after the seam produced no text, so the client has not seen them and they can be generated again.
         if not has_logprobs and not is_set(original, "return_token_ids"):
             del transcript.tokens[self._position :]
         self.prompt = transcript.prompt + transcript.tokens[: self._position]

@@ -11,7 +11,7 @@ from kvferry.router.backends.proxy.bodies import is_set
 __all__ = ["Dialect", "list_stops"]
 
 _MAX_STOP_CHARS = 256
-# Other values need engine state that a prompt cannot restore, or do not produce one plain sequence.
+# The values of request fields that allow a failover. Others need state that a prompt cannot restore, or give several sequences.
 _NEUTRAL: dict[str, object] = {
     **dict.fromkeys(("n", "best_of"), 1),
     **dict.fromkeys(("presence_penalty", "frequency_penalty"), 0),

@@ -55,7 +55,8 @@ class Transcript:
             self._owes_usage = bool(event["choices"])
         for choice in event["choices"]:
             text = get_text(choice)
-            if len(span) == 1 and span.start < len(self.tokens) and (text or self.tail):  # Before, all text may be held back.
+            # Before the first text, an empty event may only mean that the engine holds text back.
+            if len(span) == 1 and span.start < len(self.tokens) and (text or self.tail):
                 self.has_text[self.tokens[span.start]] = bool(text)
             if text:
                 self.tail = (self.tail + text)[-_MAX_TAIL_CHARS:]

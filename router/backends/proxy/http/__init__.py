@@ -2,4 +2,6 @@
 
 ``session`` opens and reuses connections, ``connection`` sends one request at a time and parses its response with llhttp, and
 ``response`` hands that to the reader.
+
+Read ``session`` first.
 """

@@ -60,7 +60,8 @@ class Connection(asyncio.Protocol):
                 self._is_sending = True
                 self.transport.write(head)
                 await write_in_slices(partial(self._write, response), body)
-                self._is_sending = response.has_ended or response.status >= 300  # If so, the body may be incomplete.
+                # After an early or error response, the request's body may not have been sent whole.
+                self._is_sending = response.has_ended or response.status >= 300
             await response.read_head()
         except BaseException:
             response.close()
@@ -89,7 +90,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self.recall:
             self.recall()
-        del self._parser  # It refers to this object.
+        del self._parser  # The parser refers to this object, which would be a reference cycle.
         response = self._response
         self._response = None
         if response is None:
@@ -130,7 +131,7 @@ class Connection(asyncio.Protocol):
         try:
             field = name.decode("latin-1").lower()
             text = value.rstrip().decode()
-        except UnicodeDecodeError:  # aiohttp could not send it.
+        except UnicodeDecodeError:  # aiohttp could not forward a header that is not UTF-8.
             return
         if field in response.headers:
             add_field(response.headers, field, text)

@@ -20,7 +20,7 @@ _MAX_BUFFERED_BYTES = 128 << 10
 
 
 class Shortcut(NamedTuple):
-    """Takes the chunks of a stream past the parser and the reader, while the reader waits between two chunks.
+    """Lets a stream's HTTP chunks bypass the parser and the reading task, while that task waits between two chunks.
 
     Attributes:
         forward: Is offered each chunk that arrives alone and ends an event, with its framing. Returns whether it took the chunk.
@@ -35,7 +35,7 @@ class Source(Protocol):
     """The connection that delivers a response.
 
     Attributes:
-        recall: If another thread reads the socket, this stops it. It is called before the socket closes.
+        recall: Stops a native relay thread that reads the socket. It is called before the socket closes.
     """
 
     transport: asyncio.Transport

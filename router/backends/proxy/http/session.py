@@ -224,12 +224,15 @@ class _Server:
         return found
 
     async def _look_up(self) -> list[str] | tuple[Any, ...]:
-        """Return the addresses, or the arguments of the error. No request may be left to receive an exception."""
+        """Return the host's addresses, or the arguments of the error.
+
+        It does not raise, because every waiting request may have left.
+        """
         self._looked_up_at, look_up = -math.inf, partial(socket.getaddrinfo, self._host, self._port, type=socket.SOCK_STREAM)
         try:
             try:
                 found = look_up(flags=socket.AI_NUMERICHOST)
-            except socket.gaierror:  # uvloop's few threads for lookups would be taken by as many dead hosts.
+            except socket.gaierror:  # Not loop.getaddrinfo: a few dead hosts would occupy all of uvloop's DNS threads.
                 found = await asyncio.to_thread(look_up)
         except (OSError, UnicodeError) as error:
             return error.args if isinstance(error, OSError) else (str(error),)

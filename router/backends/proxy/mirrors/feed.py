@@ -82,7 +82,7 @@ class FeedMirror(CacheMirror):
             await asyncio.sleep(retry_seconds)
 
     async def _follow(self) -> bool:
-        """Read one stream. Return whether it failed for a reason that says nothing about the feed."""
+        """Read one stream. Return whether it failed for a reason that is unrelated to the feed."""
         path = f"{self.endpoint}&interval={self._choose_interval():.3f}"
         try:
             async with asyncio.timeout(_SILENCE_SECONDS) as deadline:

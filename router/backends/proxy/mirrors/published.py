@@ -1,4 +1,4 @@
-"""Makes the most of the KV events of an engine without a feed, which are neither complete nor unambiguous. Pure.
+"""Interprets the KV events of an engine without a cache feed. Such events can be incomplete and ambiguous. Pure.
 
 A router that starts late gets *orphans*: blocks whose parent it has never seen. It hashes them as if they started a prompt, and
 recognizes them in a later prompt by their first tokens. An engine that has them also has all that precedes them.
@@ -59,7 +59,7 @@ class PublishedEvents(EventReader):
     def __init__(self, *, has_copies: bool) -> None:
         super().__init__(has_copies=has_copies)
         self._anchors = np.empty(0, np.uint32)  # The first window of each recent orphan.
-        self._parents: set[object] = set()  # Those of the current batch.
+        self._parents: set[object] = set()  # The parent hashes that the current batch of events has named.
         self.clear(is_complete=False)
 
     def clear(self, *, is_complete: bool) -> None:

@@ -40,7 +40,7 @@ class AdapterDigests:
         except (TimeoutError, KvferryError):  # The instance may still be reading the files.
             digest = None
         else:
-            if status in (401, 403):  # One client's wrong key says nothing about other requests.
+            if status in (401, 403):  # One client's wrong key must not affect other requests.
                 return None
             digest = text if status == 200 else None
         self._entries = {name: each for name, each in self._entries.items() if now < each.expires}

@@ -34,10 +34,10 @@ from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]
 
-_TOKENIZE_SECONDS = 0.25  # A long text gets more time.
-_QUEUED_TOKENIZE_SECONDS = 5.0  # The request does not wait for this.
-_LEARN_DELAY_SECONDS = 0.1  # By then, the API servers have tokenized the request itself.
-_NUM_TOKENIZERS = 16  # Compared per request.
+_TOKENIZE_SECONDS = 0.25  # The base timeout for tokenizing a prompt. A long text gets more.
+_QUEUED_TOKENIZE_SECONDS = 5.0  # The timeout for a queued request, which does not wait for the result.
+_LEARN_DELAY_SECONDS = 0.1  # Background tokenizing waits until the API servers have tokenized the request itself.
+_NUM_TOKENIZERS = 16  # Instances whose load is compared when choosing one to tokenize a prompt.
 _DEFAULT_BLOCK_TOKENS = 16
 
 
@@ -222,7 +222,7 @@ class PrefixFinder:
         roles: list[Sequence[str]] = []
         for side in (0, 1):
             names = registry.list_ready(model, self._engine, side)
-            if self._without_cache.issuperset(names):  # That is the default of SGLang's decode instances.
+            if self._without_cache.issuperset(names):  # SGLang's decode instances have no prefix cache by default.
                 continue
             if names and (
                 not needs_choice or registry.records[names[0]].num_ranks > 1 or any(each != names[0] for each in names)

@@ -22,7 +22,7 @@ from kvferry.transfer import native
 __all__ = ["KnownPrompt", "KnownPrompts", "Prompt", "cut_excerpts", "replace_end"]
 
 _MAX_BYTES = 128 << 20
-# Many prompts are never continued. They get only this part of the memory, which holds the largest prompt and its tokens.
+# Memory for first turns, many of which are never continued. It is enough for the largest prompt and its tokens.
 _MAX_FIRST_TURN_BYTES = 32 << 20
 _MAX_SEEN_PROMPTS = 16384
 # If no cache has confirmed more of its tokens for this long, a conversation is tokenized as a whole again, which ends any error.
@@ -40,7 +40,7 @@ _INPUT_MARK = re.compile(rb'"(?:role":"(?:user|tool)|type":"(?:function|custom_t
 _FIRST_SEARCH_BYTES = 16 << 10
 _OPENING_MESSAGE = b'{"role":"user","content":"."},'  # Many templates refuse a chat that starts with the assistant.
 _TEXT = re.compile(rb'(?P<name>[{,]"(?:content|text|output)":")(?P<text>[^"\\]*(?:\\.[^"\\]*)*)')
-_MAX_ESCAPES = 100_000  # With more, that pattern would stall the event loop.
+_MAX_ESCAPES = 100_000  # With more escapes in a text, matching the pattern would stall the event loop.
 _CHARACTER_START = re.compile(rb"(?<=[^\\]{6})[^\x80-\xbf]")  # Neither inside an escape nor inside a UTF-8 sequence.
 
 

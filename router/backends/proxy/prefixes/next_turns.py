@@ -15,7 +15,7 @@ from kvferry.router.request.tokens import Tokens
 
 # The part of a known prompt that its next turn repeats, and that an instance must cache to be its holder.
 _MIN_REPEATED_RATIO = 0.98
-# An instance with less cannot have anything behind the known prompt, however unevenly its text maps to tokens.
+# An instance with a lower hit ratio cannot cache anything after the known prompt, however unevenly its text maps to tokens.
 _MIN_RIVAL_RATIO = 0.8
 # With more new text, the prompt's length is too uncertain, and its prefill takes far longer than the lookup.
 _MAX_GROWTH = 1.25

@@ -1,4 +1,4 @@
-"""Keeps the events that the source of a move sends meanwhile. The client gets them only if the request stays."""
+"""Buffers the events that a move's source sends during the move. The client gets them only if the request stays."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Backlog:
         self._run = run
         self._path = path
         self._batches: deque[Batch] = deque()
-        self._reading: asyncio.Future[Batch | None] | None = None  # The read that follows them.
+        self._reading: asyncio.Future[Batch | None] | None = None  # The pending read of the batch after the buffered ones.
         self.has_ending = False
 
     @property
@@ -65,7 +65,7 @@ class Backlog:
         if not self._reading.done():
             return
         batch = None if self._reading.exception() else self._reading.result()
-        if batch is None:  # The source has failed, so the target is now the best hope.
+        if batch is None:  # The source has failed, so the request now depends on the target.
             move.has_lost_source = True
             await asyncio.wait((move.ended,))
             return

@@ -36,7 +36,7 @@ _MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
 _CATCH_UP_SECONDS = 2.0
 _POLL_SECONDS = 0.01
-# How long a request runs before it tries an instance again that has not taken it. This doubles, because each try pauses it.
+# The backoff before a request retries a move to the same instance. It doubles, because each try pauses the stream.
 _FIRST_BACKOFF_SECONDS = 4.0
 # The delay applies to all instances after this many tries, and doubles after as many more, because a whole fleet may differ.
 _TRIES_PER_BACKOFF = 3
@@ -79,7 +79,7 @@ class Movable(msgspec.Struct, eq=False):
 
     @property
     def is_stream(self) -> bool:
-        """A stream's trail is current, so it needs no snapshot."""
+        """Whether the request streams. Its trail is then up to date, so a move needs no snapshot."""
         return is_set(self.body, "stream")
 
 
@@ -122,9 +122,10 @@ class Mover:
         return await self._move(attempt, target, num_reserved=0)
 
     def _reserve(self, attempt: Movable, target: str) -> float:
-        """Take room on the target until its next report, and return how much."""
+        """Reserve KV capacity on the target until its next load report, and return the reserved tokens."""
         num_tokens = _count_room(attempt.trail)
-        if not self._checks_room(target):  # The other routers have read the same report.
+        # Every router has read the same load report, so each may use only its share of the room.
+        if not self._checks_room(target):
             num_tokens *= self._cluster.peers.count_routers()
         self._monitors[target].free_tokens -= num_tokens
         return num_tokens
