@@ -1,8 +1,11 @@
 """RDMA options and GID selection, as seen in packets and in the kernel's tables."""
 
+import contextlib
 import json
+import subprocess
 import sys
 
+from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.types import Path
 from tests.rdma.pair import LAYOUT, SECONDS, TOKENS, daemons
 from tests.support.daemons import all_free
@@ -43,3 +46,14 @@ async def test_daemon_flags_reach_the_wire(tmp_path, hosts):
 
 def test_addresses_of_this_namespace_are_recognized(port):
     assert all(gid.is_local and gid.netdev for gid in port.gids if gid.address.version == 4)
+
+
+def test_partition_keys_of_a_renamed_device_can_be_read(port):
+    with contextlib.closing(objects.Context(port.device)) as context:
+        subprocess.run(["rdma", "dev", "set", port.device, "name", "renamed"], check=True)
+        try:
+            assert objects.is_name_stale("renamed")
+            assert context.query_pkey(port.number, 0) == 0xFFFF
+        finally:
+            subprocess.run(["rdma", "dev", "set", "renamed", "name", port.device], check=True)
+    assert not objects.is_name_stale(port.device)

@@ -30,6 +30,7 @@ from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.budget import most_rails
 from kvferry.transfer.verbs.device import Gid, Limits, LinkLayer, Port
 from kvferry.transfer.verbs.faults import WorkStatus, set_up_error, translate_errors, work_error
+from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.transfer.verbs.providers import require_provider
 from kvferry.types import Path
 
@@ -105,6 +106,8 @@ class Adapter:
     def __init__(self, port: Port) -> None:
         allow_cleanup_after_removal()
         self.verbs, _ = choose_binding()
+        if objects.is_name_stale(port.device):  # pyverbs can open a device only by the name that libibverbs has for it.
+            self.verbs = objects
         self.port = port
         self.pkey_index = 0
         self.is_retired = False

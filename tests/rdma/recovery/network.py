@@ -2,7 +2,7 @@
 
 import contextlib
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.rdma.hosts import Host, two_hosts
@@ -22,10 +22,11 @@ class RocePort:
     host: str
     netdev: str
     address: str
+    new_name: str = ""
 
     @property
     def device(self):
-        return f"rxe_{self.netdev}"
+        return self.new_name or f"rxe_{self.netdev}"
 
     @property
     def name(self):
@@ -47,6 +48,11 @@ class RocePort:
 
     def delete_device(self):
         run(f"ip netns exec {self.host} rdma link delete {self.device}")
+
+    def rename_device(self, name):
+        """Return the port under its device's new name."""
+        run(f"ip netns exec {self.host} rdma dev set {self.device} name {name}")
+        return replace(self, new_name=name)
 
     def read_gid(self, index):
         return run(f"ip netns exec {self.host} cat /sys/class/infiniband/{self.device}/ports/1/gids/{index}").strip()

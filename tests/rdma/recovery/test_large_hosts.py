@@ -20,7 +20,7 @@ async def test_one_of_eight_rails_works_and_is_then_renamed(network, tmp_path):
             for port in rail:
                 run(f"ip netns exec {port.host} sysctl -w net.ipv4.conf.{port.netdev}.arp_ignore=8")
     ours, theirs = rail
-    run(f"ip netns exec {theirs.host} rdma dev set {theirs.device} name unlikely")
+    theirs.rename_device("unlikely")
     async with daemons(tmp_path, HOSTS, "allow=rdma,tcp") as pair:
 
         async def wait_for_rails(port):
@@ -36,5 +36,4 @@ async def test_one_of_eight_rails_works_and_is_then_renamed(network, tmp_path):
                 await asyncio.sleep(1)
 
         await wait_for_rails(ours.name)
-        run(f"ip netns exec {ours.host} rdma dev set {ours.device} name renamed")
-        await wait_for_rails("renamed/1")
+        await wait_for_rails(ours.rename_device("renamed").name)

@@ -26,6 +26,7 @@ class Kernel:
         self._has_netlink = has_netlink
         self.paused_until = 0.0
         self._devices = {}
+        self._names = {}
         self._ports = [(), ()]
         self._listeners = [[], []]
         STANDIN.sim_forget_devices()
@@ -36,6 +37,9 @@ class Kernel:
 
     def read_port_states(self, _root):
         return [(port.device, port.instance, port.state) for port in self.discover()]
+
+    def read_device_name(self, character_device):
+        return self._names[character_device]
 
     def open_netlink(self):
         if not self._has_netlink:
@@ -90,6 +94,7 @@ class Kernel:
         if nic not in self._devices:
             self._devices[nic] = _Device(STANDIN.sim_add_device(nic.host))
         device = self._devices[nic]
+        self._names[f"uverbs{device.number}"] = nic.name
         STANDIN.sim_name_device(device.number, nic.name.encode())
         STANDIN.sim_set_port(device.number, nic.has_carrier, nic.mtu, nic.lid)
         kinds = [GidKind.INFINIBAND if nic.lid else GidKind.ROCE_V2]

@@ -8,6 +8,7 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.send.link import Link
 from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.connection import Adapter
+from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.transfer.verbs.port_choice import PortChoice
 from kvferry.transfer.verbs.routes import search
 from kvferry.transfer.verbs.served import ServedRail
@@ -36,6 +37,11 @@ def _keep_mtu(adapter, port, refresh=Adapter.refresh):
     mtu = getattr(adapter, "mtu", None)
     refresh(adapter, port)
     adapter.mtu = mtu or adapter.mtu
+
+
+def _keep_first_name(pointer, describe=objects._describe_device):
+    device = describe(pointer)
+    return device._replace(name=device.first_name)
 
 
 def _list_first_gid(*arguments, rank_gids=search.rank_gids):
@@ -68,6 +74,7 @@ def _keep_mailbox(rail):
 PLANTED = {
     "ports_are_read_once": Bug(Adapters, "update", _do_nothing, "the rule is broken"),
     "mtu_is_read_once": Bug(Adapter, "refresh", _keep_mtu, "the rule is broken"),
+    "name_is_read_once": Bug(objects, "_describe_device", _keep_first_name, "the rule is broken"),
     "one_gid_is_tried": Bug(search, "rank_gids", _list_first_gid, "the rule is broken"),
     "quarantine_never_ends": Bug(CheckedGate, "quiet", _release_only_live_grants, "stay quarantined"),
     "no_quarantine": Bug(CheckedGate, "__init__", _skip_quarantine, "a late write landed"),

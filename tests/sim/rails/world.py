@@ -15,6 +15,7 @@ from random import Random
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, KvferryError
 from kvferry.handoff import PagesReady
 from kvferry.transfer.verbs import adapters, events, watcher
+from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.types import Path
 from tests.sim.rails import changes
 from tests.sim.rails.fabric import Fabric
@@ -58,6 +59,7 @@ class World:
         adapters.discover = watcher.discover = self.kernel.discover
         watcher.read_port_states = self.kernel.read_port_states
         events.open_netlink = self.kernel.open_netlink
+        objects.read_device_name = self.kernel.read_device_name
         adapters.node_of_memory = lambda _: None
         logging.getLogger("kvferry").handlers = log.handlers = [_ErrorRecorder(self._violations)]
         threading.excepthook = lambda raised: log.error("a thread failed", exc_info=raised.exc_value)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
-from ctypes import CFUNCTYPE, POINTER, Structure, c_char_p, c_int, c_size_t, c_uint8, c_uint16, c_uint32, c_uint64, c_void_p
+from ctypes import CFUNCTYPE, POINTER, Structure, c_char, c_int, c_size_t, c_uint8, c_uint16, c_uint32, c_uint64, c_void_p
 from typing import Any
 
 __all__: list[str] = []
@@ -15,6 +15,12 @@ __all__: list[str] = []
 
 def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
     return [(name, kind) for name in names.split()]
+
+
+class IbvDevice(Structure):
+    """``ibv_device``. ``dev_name`` is that of its character device, such as ``uverbs0``."""
+
+    _fields_ = (("_0", c_void_p * 2), ("_1", c_int * 2), *_declare(c_char * 64, "name dev_name"))
 
 
 class IbvContext(Structure):
@@ -124,11 +130,9 @@ _DESTRUCTORS = "close_device dealloc_pd dereg_mr destroy_comp_channel destroy_cq
 _SIGNATURES: dict[str, tuple[Any, ...]] = {  # Each entry has the function's result type, and then its argument types.
     "get_device_list": (POINTER(c_void_p), POINTER(c_int)),
     "free_device_list": (None, c_void_p),
-    "get_device_name": (c_char_p, c_void_p),
     **dict.fromkeys(("open_device", "alloc_pd", "create_comp_channel"), (c_void_p, c_void_p)),
     "query_device": (c_int, c_void_p, c_void_p),
     "query_port": (c_int, c_void_p, c_uint8, c_void_p),
-    "query_pkey": (c_int, c_void_p, c_uint8, c_int, c_void_p),
     "reg_mr_iova2": (c_void_p, c_void_p, c_void_p, c_size_t, c_uint64, c_uint32),
     "reg_dmabuf_mr": (c_void_p, c_void_p, c_uint64, c_size_t, c_uint64, c_int, c_int),
     "create_cq": (c_void_p, c_void_p, c_int, c_void_p, c_void_p, c_int),

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import os
+import socket
 import threading
 import weakref
-from collections.abc import Callable, Sequence
-from ctypes import byref, c_int, c_uint16, c_void_p
-from typing import Self
+from collections.abc import Callable, Iterator, Sequence
+from ctypes import byref, c_int, c_void_p
+from pathlib import Path
+from typing import NamedTuple, Self
 
 from kvferry.transfer.verbs import constants
 from kvferry.transfer.verbs.libibverbs import abi
@@ -36,16 +39,54 @@ def _check(what: str, result: int) -> None:
         raise PyverbsRDMAError(what, ctypes.get_errno() if result == -1 else abs(result))
 
 
-def list_devices() -> list[str]:
-    """Return the names of the devices that libibverbs can open."""
+class _Device(NamedTuple):
+    """A listed device. libibverbs keeps the ``first_name`` under which this process saw it, even if udev renames it later."""
+
+    pointer: int
+    name: str
+    first_name: str
+
+
+def read_device_name(character_device: str) -> str:
+    """Return the kernel's name for the device behind, for example, ``uverbs0``, or "" if sysfs does not show it."""
+    try:
+        return Path("/sys/class/infiniband_verbs", character_device, "ibdev").read_text().strip()
+    except OSError:
+        return ""
+
+
+def _describe_device(pointer: int) -> _Device:
+    device = abi.IbvDevice.from_address(pointer)
+    first_name = device.name.decode()
+    return _Device(pointer, read_device_name(device.dev_name.decode()) or first_name, first_name)
+
+
+@contextlib.contextmanager
+def _hold_devices() -> Iterator[list[_Device]]:
+    """Yield the devices that libibverbs lists. Their pointers are valid inside the context, and while they are open."""
     library = load_library()
     count = c_int()
     if not (devices := library.ibv_get_device_list(byref(count))):
         raise PyverbsRDMAError("listing the devices", ctypes.get_errno())
     try:
-        return [library.ibv_get_device_name(each).decode() for each in devices[: count.value]]
+        yield [_describe_device(each) for each in devices[: count.value]]
     finally:
         library.ibv_free_device_list(devices)
+
+
+def list_devices() -> list[str]:
+    """Return the current names of the devices that libibverbs can open."""
+    with _hold_devices() as devices:
+        return [device.name for device in devices]
+
+
+def is_name_stale(name: str) -> bool:
+    """Return whether libibverbs knows this device under another name, or another device under this one."""
+    try:
+        with _hold_devices() as devices:
+            return any((device.name == name) != (device.first_name == name) for device in devices)
+    except (OSError, AttributeError, PyverbsRDMAError):  # Opening the device reports these errors.
+        return False
 
 
 class _Resource:
@@ -84,16 +125,12 @@ class Context(_Resource):
         self.lock = threading.RLock()
         self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()  # The oldest resource is first.
         library = load_library()
-        count = c_int()
-        if not (devices := library.ibv_get_device_list(byref(count))):
-            raise PyverbsRDMAError("listing the devices", ctypes.get_errno())
-        try:
-            named = [each for each in devices[: count.value] if library.ibv_get_device_name(each) == name.encode()]
+        with _hold_devices() as devices:
+            named = [device.pointer for device in devices if device.name == name]
             if not named:
                 raise LookupError(f"libibverbs does not list {name}")
             super().__init__(self, lambda: library.ibv_open_device(named[0]), library.ibv_close_device)
-        finally:
-            library.ibv_free_device_list(devices)
+        self._device = named[0]
 
     @property
     def operations(self) -> abi.IbvContext:
@@ -109,8 +146,13 @@ class Context(_Resource):
 
     def query_pkey(self, port: int, index: int) -> int:
         """Return a partition key in network byte order."""
-        _check("ibv_query_pkey", load_library().ibv_query_pkey(self.pointer, port, index, byref(found := c_uint16())))
-        return found.value
+        # ibv_query_pkey reads the same file, but under the device's first name.
+        with self.lock:
+            if not self._pointer:
+                raise PyverbsRDMAError("using a closed Context", errno.EBADF)
+            name = _describe_device(self._device).name
+        text = Path(f"/sys/class/infiniband/{name}/ports/{port}/pkeys/{index}").read_text()
+        return socket.htons(int(text, 16))
 
     def close(self) -> None:
         with self.lock:

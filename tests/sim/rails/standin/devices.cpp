@@ -31,11 +31,12 @@ int sim_add_device(int host) {
     auto device = new Device{};
     device->id = static_cast<int>(devices.size());
     device->host = host;
+    ("uverbs" + std::to_string(device->id)).copy(device->dev_name, IBV_SYSFS_NAME_MAX - 1);
     devices.push_back(device);
     return device->id;
 }
 
-void sim_name_device(int id, const char* name) { strncpy(devices[id]->name, name, IBV_SYSFS_NAME_MAX - 1); }
+void sim_name_device(int id, const char* name) { devices[id]->kernel_name = name; }
 
 void sim_begin_removal(int id) { devices[id]->state = Device::being_removed; }
 

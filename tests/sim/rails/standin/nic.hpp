@@ -34,6 +34,7 @@ struct Device : ibv_device {
 
     int id = 0;
     int host = 0;
+    std::string kernel_name;
     State state = present;
     bool is_active = false;
     int mtu = 0;

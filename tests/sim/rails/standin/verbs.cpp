@@ -92,12 +92,15 @@ ibv_device** ibv_get_device_list(int* count) {
     auto list = new ibv_device*[devices.size() + 1]();
     *count = 0;
     for (Device* device : devices)
-        if (device->host == get_host() && device->state == Device::present) list[(*count)++] = device;
+        if (device->host == get_host() && device->state == Device::present) {
+            // Like libibverbs, keep the name that the device had when it was first listed.
+            if (!device->name[0]) device->kernel_name.copy(device->name, IBV_SYSFS_NAME_MAX - 1);
+            list[(*count)++] = device;
+        }
     return list;
 }
 
 void ibv_free_device_list(ibv_device** list) { delete[] list; }
-const char* ibv_get_device_name(ibv_device* device) { return device->name; }
 
 ibv_context* ibv_open_device(ibv_device* device) {
     auto nic = static_cast<Device*>(device);
@@ -139,11 +142,6 @@ int ibv_query_port(ibv_context* context, uint8_t, _compat_ibv_port_attr* attribu
     out->active_mtu = static_cast<ibv_mtu>(__builtin_ctz(static_cast<unsigned>(nic->mtu / 128)));
     out->lid = static_cast<uint16_t>(nic->lid);
     out->pkey_tbl_len = 1;
-    return 0;
-}
-
-int ibv_query_pkey(ibv_context*, uint8_t, int, __be16* out) {
-    *out = 0xffff;
     return 0;
 }
 
