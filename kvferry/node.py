@@ -33,6 +33,8 @@ __all__ = [
     "ranges_of",
 ]
 
+RDMA_REQUIRED = "--path requires RDMA, but "
+
 
 @dataclass(frozen=True, slots=True)
 class ShardFormat:
@@ -121,7 +123,8 @@ class NodeInfo:
         rack: The sidecar's topology label, if any. Set only on the primary pool.
         key_salt: The extra key in the block keys of the worker's latest request, which names its weights.
         store_error: Why the attached engine cannot use the store that this sidecar was given. Set only on the primary pool.
-        rdma_error: Why the sidecar sends over TCP although its host has an active RDMA port. Set only on the primary pool.
+        rdma_error: Why the sidecar sends over TCP although its host has an active RDMA port. If it may not use TCP, this starts
+            with ``RDMA_REQUIRED``. Set only on the primary pool.
     """
 
     address: NodeAddress

@@ -132,7 +132,7 @@ class Sidecar:
         limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
         self._fabric = FabricMonitor(self._data_port.bound_host, limiter)
         self._progress = Progress(config.socket_dir)
-        self._exporter = Exporter(self._progress.describe)
+        self._exporter = Exporter(self._progress.describe, self._is_waiting_for_rdma)
         self._exporter.add_fabric(self._fabric)
         self._links = LinkService(config)
         self._fallbacks = RdmaFallbacks(config.path, find_expected_ports(config.rdma), SystemClock())
@@ -422,6 +422,9 @@ class Sidecar:
         self._links.observe(traffic, report, error)
         if error is None:
             self._fallbacks.observe(report)
+
+    def _is_waiting_for_rdma(self) -> bool:
+        return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Announce the rack, and the engine if its rank 0 is attached here and the operator gave its role or URL."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from msgspec import Struct
 
 from kvferry.common.redact import redact
-from kvferry.node import NodeInfo
+from kvferry.node import RDMA_REQUIRED, NodeInfo
 from kvferry.router.admin.events import EventLog
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, KvFormat
@@ -58,7 +58,9 @@ def describe_store_error(node: NodeInfo) -> str:
 def list_node_warnings(node: NodeInfo) -> list[str]:
     """Return the problems that a sidecar announces although it serves."""
     warnings = [describe_store_error(node)] if node.store_error else []
-    if node.rdma_error:
+    if node.rdma_error.startswith(RDMA_REQUIRED):
+        warnings.append(f"{node.address.node} cannot transfer KV: {redact(node.rdma_error)}")
+    elif node.rdma_error:
         warnings.append(f"{node.address.node} sends KV over TCP instead of RDMA: {redact(node.rdma_error)}")
     return warnings
 

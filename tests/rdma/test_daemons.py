@@ -93,18 +93,3 @@ def test_it_refuses_to_start_where_rdma_is_required(tmp_path: Path, hosts: tuple
     output, _ = process.communicate(timeout=SECONDS)
     assert process.returncode != 0
     assert "ulimit -l" in output
-
-
-def test_a_host_without_a_device_refuses_to_require_one(tmp_path: Path) -> None:
-    """The device of this machine's first namespace is on loopback; in a new namespace there is none."""
-    subprocess.run(["ip", "netns", "add", "bare"], check=True)
-    try:
-        host = Host("bare", "127.0.0.1", "::1", "lo")
-        flags = ("--node=n", f"--socket-dir={tmp_path / 'n'}", "--directory=unix:/nowhere/d.sock", "--path=require=rdma")
-        process = host.start_module("kvferry.cli", "daemon", *flags, "--pool-bytes=1MiB", stderr=subprocess.STDOUT)
-        output, _ = process.communicate(timeout=SECONDS)
-    finally:
-        subprocess.run(["ip", "netns", "delete", "bare"], check=True)
-    assert process.returncode == 2
-    assert "there is no RDMA device" in output
-    assert "kvferry doctor" in output

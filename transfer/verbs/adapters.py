@@ -8,7 +8,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, zip_longest
 from typing import Protocol
 
@@ -65,8 +65,7 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
                     why="no active RoCE or InfiniBand port was found",
                     hint="Run `kvferry doctor` to check devices and ports.",
                 )
-            require_core()
-            choose_binding()
+            require_software()
             return _probe_ports(ports, memory)
     except KvferryError as error:
         if policy.paths == (Path.RDMA,):
@@ -75,6 +74,20 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
             instead = ", ".join(path.value for path in policy.paths if path is not Path.RDMA)
             log.warning("RDMA is unavailable, falling back: %s", shown(instead=instead, error=error))
         return ()
+
+
+def require_software() -> None:
+    """Raise ConfigError if this process could not use any RDMA port, for lack of the native core or of libibverbs."""
+    require_core()
+    choose_binding()
+
+
+def has_ready_port(settings: RdmaSettings) -> bool:
+    """Return whether a port that ``settings`` selects is active and has an address, as it may not yet while its host boots."""
+    for port in find_expected_ports(settings):
+        if settings.devices.allows(port.device, port.number) and rank_gids(replace(port, settings=settings)):
+            return True
+    return False
 
 
 def find_expected_ports(settings: RdmaSettings) -> list[Port]:

@@ -62,6 +62,8 @@ class HandoffEngine:
         self._direct = DirectReceiver(direct, staged, self._outbox, tasks.loop) if direct else None
         self.receiver: Receiver | DirectReceiver = self._direct or staged
         self._on_expected = on_expected
+        if direct is not None:
+            direct.on_lent = partial(self.run, self._add_exports)
 
     def list_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         """Return the rank's ConnectorService, which peers reach only if the sidecar does not serve its offers."""
@@ -98,6 +100,10 @@ class HandoffEngine:
         self._outbox.switch(link)
         if self._direct is not None and link is not None:
             self.sender.expose(self._direct.start_session(has_sidecar=link is not self._local))
+
+    def _add_exports(self) -> None:
+        if self._direct is not None and self._outbox.link not in (None, self._local):
+            self.sender.expose(self._direct.add_exports())
 
     def _receive(self, link: Link, messages: Sequence[m.ToRank]) -> None:
         for message in messages if link is self._outbox.link else ():

@@ -98,6 +98,8 @@ class Sender:
 
     def __init__(self, memory: Memory, outbox: Outbox) -> None:
         self._is_exposed = False
+        self._views: Sequence[m.Exposed] = ()  # These have not been posted yet.
+        self._unexposed: set[int] = set()  # The keys of the offers that were made before the cache was exposed.
         # Early downloads are skipped while readers are expected to use a direct path, as those of the last offer did.
         self._expects_direct = False
         self._memory = memory
@@ -110,10 +112,12 @@ class Sender:
         return list(self._offers.values())
 
     def expose(self, exposed: Sequence[m.Exposed]) -> None:
-        """Tell a new session's sidecar how peers can read the cache."""
+        """Tell the sidecar how peers can read the cache. That waits for any offers that have not named their blocks to it."""
+        if not self._is_exposed:
+            self._unexposed = set(self._offers)
         self._is_exposed = self._expects_direct = bool(exposed)
-        for view in exposed:
-            self._outbox.post(view)
+        self._views = exposed
+        self._post_views()
 
     def offer(self, out: Outgoing) -> None:
         if self._outbox.link is None:
@@ -221,6 +225,7 @@ class Sender:
 
     def release_all(self, error: KvferryError) -> None:
         """End all offers, because their sidecar can no longer confirm a transfer."""
+        self._views = ()
         for out in self.offers:
             self._release(out, error)
 
@@ -325,6 +330,15 @@ class Sender:
         out.jobs = {}
         out.prefetches = {}
         self._close(out, error)
+        if self._unexposed:
+            self._unexposed.discard(out.terms.key)
+            self._post_views()
+
+    def _post_views(self) -> None:
+        if not self._unexposed:
+            for view in self._views:
+                self._outbox.post(view)
+            self._views = ()
 
     def _close(self, out: Outgoing, error: KvferryError | None) -> None:
         if not out.is_closed:

@@ -19,7 +19,7 @@ from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.node import NodeState, Port, Refusal
+from kvferry.node import RDMA_REQUIRED, NodeState, Port, Refusal
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
@@ -40,10 +40,12 @@ _TCP_TIMES = {"tcp_busy_seconds": Signal.BUSY_MICROSECONDS, "tcp_receiver_limite
 class Exporter:
     """Counts transfers as they end, and reads everything else from the pools at each scrape. Event loop only.
 
-    It also serves before there is a pool. ``describe_progress`` returns the allocations that are in progress.
+    It also serves before there is a pool. ``describe_progress`` returns the allocations that are in progress. The sidecar
+    is not ready while ``is_waiting`` returns True.
     """
 
-    def __init__(self, describe_progress: Callable[[], list[str]] = list) -> None:
+    def __init__(self, describe_progress: Callable[[], list[str]] = list, is_waiting: Callable[[], bool] = lambda: False) -> None:
+        self._is_waiting = is_waiting
         self._describe_progress = describe_progress
         self._nodes: list[BasePool] = []
         self._sent: dict[tuple[TrafficClass, Path, str], tuple[Counter, Counter, list[Histogram]]] = {}
@@ -78,7 +80,9 @@ class Exporter:
         primary = self._nodes[0]
         if not primary.lifecycle.takes_work:
             return NodeState.DRAINING
-        return NodeState.READY if primary.worker_or_none else NodeState.STARTING
+        if self._is_waiting() or not primary.worker_or_none:
+            return NodeState.STARTING
+        return NodeState.READY
 
     def _get_health(self) -> Response:
         progress = self._describe_progress()
@@ -89,7 +93,8 @@ class Exporter:
         is_ready = state is NodeState.READY
         status = HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE
         error = self._nodes[0].describe().rdma_error if self._nodes else ""
-        warnings = {"warnings": [f"KV is sent over TCP instead of RDMA: {error}"]} if error else {}
+        effect = "KV cannot be transferred" if error.startswith(RDMA_REQUIRED) else "KV is sent over TCP instead of RDMA"
+        warnings = {"warnings": [f"{effect}: {error}"]} if error else {}
         return json_response(status, ready=is_ready, state=state.value, **warnings)
 
     def _get_metrics(self) -> Response:

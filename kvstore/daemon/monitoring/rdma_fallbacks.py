@@ -1,4 +1,4 @@
-"""Notices that a sidecar sends over TCP although its host has an RDMA port, which is usually many times faster."""
+"""Notices that a sidecar does not use RDMA although it should, and sends over the much slower TCP or not at all."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvferry.clock import Clock
 from kvferry.config import PathPolicy
 from kvferry.handoff import HandoffReport
+from kvferry.node import RDMA_REQUIRED
 from kvferry.transfer.verbs.device import Port
 from kvferry.types import Path
 
@@ -19,12 +20,15 @@ _MAX_PEERS = 1024
 class RdmaFallbacks:
     """Tracks why KV goes over TCP instead of RDMA.
 
-    ``expected`` are the RDMA ports that were active at start-up. Nothing is reported unless ``policy`` prefers RDMA to TCP.
+    ``expected`` are the RDMA ports that were active at start-up. Nothing is reported unless ``policy`` prefers RDMA to TCP,
+    or allows no TCP.
     """
 
     def __init__(self, policy: PathPolicy, expected: Sequence[Port], clock: Clock) -> None:
         network_paths = [path for path in policy.paths if path in (Path.RDMA, Path.TCP)]
         self._is_enabled = network_paths == [Path.RDMA, Path.TCP]
+        self._is_required = network_paths == [Path.RDMA]
+        self._is_awaited = policy.paths == (Path.RDMA,)
         self._port = expected[0] if expected else None
         self._is_expected = bool(expected) or policy.paths[0] is Path.RDMA
         self._clock = clock
@@ -39,19 +43,26 @@ class RdmaFallbacks:
             if len(self._peers) > _MAX_PEERS:
                 del self._peers[next(iter(self._peers))]
 
+    def is_waiting(self, *, has_ports: bool) -> bool:
+        """Return whether RDMA is the only path, and the sidecar has not had a port yet."""
+        self._is_awaited &= not has_ports
+        return self._is_awaited
+
     def explain(self, *, has_ports: bool, cause: str = "") -> str:
-        """Return why KV is sent over TCP instead of RDMA, or "" if nothing is wrong.
+        """Return why KV is not sent over RDMA, or "" if nothing is wrong.
 
         Args:
             has_ports: Whether every pool of the sidecar has an RDMA port in use.
             cause: Why a pool has no RDMA port, if the host has ever had one.
         """
+        self._is_expected |= has_ports
+        if self._is_required and self._is_expected and not has_ports:
+            return f"{RDMA_REQUIRED}{cause or 'this host has no RDMA device'}. Run `kvferry doctor` for details."
         if not self._is_enabled:
             return ""
         since = self._clock.now() - _REMEMBER_SECONDS
         peer = min((peer for peer, (at, _) in self._peers.items() if at > since), default="")
         if has_ports:
-            self._is_expected = True
             if not peer:
                 return ""
             detail = self._peers[peer][1].removeprefix("RDMA unavailable: ").rstrip(".")

@@ -34,7 +34,7 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.transports.tcp_rails import TcpRails
-from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
+from kvferry.transfer.verbs.adapters import Adapters, allowed_ports, has_ready_port, require_software
 from kvferry.transfer.verbs.device import Port as RdmaPort
 from kvferry.transfer.verbs.device import has_rdma_stack, locate_pci_device
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
@@ -145,7 +145,10 @@ class PoolMemory:
         return PoolGeneration(regions, store, engine, receiver)
 
     def require_rdma(self) -> None:
-        """Raise ConfigError if no NIC could access device memory, now or once its port is up."""
+        """Raise ConfigError if no NIC could access device memory, now or once its port is up.
+
+        A rank that is refused because the kernel has no RDMA subsystem yet lends its cache again once there is one.
+        """
         if not (self.adapters or (self.adapters.is_following and has_rdma_stack())):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
 
@@ -158,7 +161,8 @@ class PoolMemory:
         It has protection domains of its own, so its keys are useless on the arena's queue pairs. Leaving the context destroys
         them with their queue pairs and registrations. Close the grants first.
         """
-        self.require_rdma()
+        if not self.adapters.is_following:
+            self.require_rdma()
         with contextlib.ExitStack() as stack:
             regions = stack.enter_context(contextlib.closing(Regions(ports=self.adapters.ports)))
             regions.adapters.steering = self._steering
@@ -259,10 +263,21 @@ def find_nodes(pci_address: str, *, is_shared: bool = False) -> tuple[NumaNode, 
 
 
 def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
-    """Register the arena with every usable RDMA port. Without one, use the policy's other paths or raise KvferryError."""
+    """Register the arena with every usable RDMA port. Without one, transfers take the policy's other paths.
+
+    If it has none, they fail until a port comes up. Raises KvferryError if a port is up already, but cannot be used.
+    """
     # Probing with the whole arena pins it twice. Do so only after a failure, to find the ports that fit the locked-memory limit.
     for sample in (arena.array[: mmap.PAGESIZE], arena.array):
-        if not (ports := allowed_ports(policy, sample, settings)):
+        try:
+            ports = allowed_ports(policy, sample, settings)
+        except KvferryError as error:
+            if has_ready_port(settings):
+                raise
+            require_software()
+            log.warning("waiting for an RDMA port, because --path allows nothing else: %s", error)
+            break
+        if not ports:
             break
         try:
             return _register(ports, arena)

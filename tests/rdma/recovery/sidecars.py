@@ -143,7 +143,7 @@ class Sidecars(tuple):
 
 
 @contextlib.asynccontextmanager
-async def start_sidecars(folder, *, num_rails=1, released=()):
+async def start_sidecars(folder, *, num_rails=1, released=(), path="allow=rdma,tcp"):
     """Yield the two sidecars. The first uses pyverbs and the second the ctypes binding. Their logs are printed at the end.
 
     ``released`` is a command prefix with which the second one imports an earlier release.
@@ -157,7 +157,7 @@ async def start_sidecars(folder, *, num_rails=1, released=()):
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
         daemons = []
         for host, command in zip(HOSTS, commands, strict=True):
-            own = (f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", "--path=allow=rdma,tcp", "--store-bytes=2MiB")
+            own = (f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", f"--path={path}", "--store-bytes=2MiB")
             daemon = Daemon(host.name, folder, f"unix:{socket}", *own, *flags, pool_bytes=2 << 20, within=host.command + command)
             stack.callback(lambda log=daemon.log: print(f"--- {log.name}\n{log.read_text()}"))
             stack.push_async_callback(daemon.close)

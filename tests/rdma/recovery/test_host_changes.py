@@ -1,6 +1,7 @@
 """RDMA comes back without a restart after a host has changed. Each host both sends and receives."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -60,6 +61,20 @@ async def test_carrier_arrives_after_the_start(network, tmp_path):
 
 
 @pytest.mark.extended
+async def test_sidecars_that_require_rdma_wait_for_a_carrier_and_a_device(network, tmp_path):
+    rail = network.add_rail(devices=(True, False))
+    rail[1].set_link("down")
+    async with start_sidecars(tmp_path, path="rdma") as sidecars:
+        assert f"requires RDMA, but {rail[0].name} is DOWN" in await sidecars[0].get_warning()
+        assert "requires RDMA, but this host has no RDMA device" in await sidecars[1].get_warning()
+        assert not await sidecars.send_once() & set(Path)
+        rail[1].set_link("up")
+        rail[1].create_device()
+        await sidecars.expect_rdma(rail)
+        assert [await sidecar.get_warning() for sidecar in sidecars] == ["", ""]
+
+
+@pytest.mark.extended
 async def test_devices_appear_after_the_start(network, tmp_path):
     async with start_sidecars(tmp_path, num_rails=2) as sidecars:
         await sidecars.send_once()
@@ -76,6 +91,21 @@ async def test_device_is_deleted_and_created_again(network, tmp_path, host):
         await asyncio.to_thread(rail[host].delete_device)
         rail[host].create_device()
         await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_devices_are_renamed_and_new_ones_take_their_names(network, tmp_path):
+    """udev renames a device after it has appeared, and the kernel then gives the free name to the next device."""
+    old = network.add_rail()
+    async with start_sidecars(tmp_path, num_rails=2) as sidecars:
+        await sidecars.expect_rdma(old)
+        renamed = [port.rename_device(f"roce_{port.netdev}") for port in old]
+        await sidecars.expect_rdma(renamed)
+        new = network.add_rail(devices=(False, False))
+        new = [replace(port, new_name=earlier.device) for port, earlier in zip(new, old, strict=True)]
+        for port in new:
+            port.create_device()
+        await sidecars.expect_rdma(renamed, new)
 
 
 @pytest.mark.extended

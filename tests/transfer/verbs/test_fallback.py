@@ -38,7 +38,7 @@ from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.served import ServedRail
 from kvferry.types import OwnerId, Path
 from tests.fakes.vllm import free_port
-from tests.support.daemons import Worker, directory_server, worker_info
+from tests.support.daemons import Worker, directory_server, eventually, worker_info
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, Rig, send, spans_by_layer
 from tests.transfer.verbs.rdma_machine import add_device, write
 
@@ -360,6 +360,37 @@ async def test_tcp_beside_an_active_port_shows_on_ready(verbs, tmp_path, path, w
     members = MagicMock(nodes=lambda: [announced])
     for warnings in (own, readiness(members, None)["warnings"]):
         assert ["TCP instead of RDMA: mlx5_0/1 is active" in each for each in warnings] == [True] * warns
+
+
+@pytest.mark.parametrize("state", ["DOWN", "absent"])
+async def test_sidecar_that_requires_rdma_waits_for_its_first_port(verbs, tmp_path, monkeypatch, state):
+    monkeypatch.setattr("kvferry.transfer.verbs.watcher._CHECK_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.transfer.verbs.watcher._SCAN_SECONDS", 0.02)
+    (port,) = discover(tmp_path)
+    down = [replace(port, state="DOWN")]
+    verbs.discover.return_value = down if state == "DOWN" else []
+    address = f"127.0.0.1:{free_port()}"
+    config = DaemonConfig(
+        node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10, path=PathPolicy.parse("rdma"), metrics_listen=address
+    )
+    async with serve(config) as node, Worker(config.socket_dir, worker_info()), httpx.AsyncClient(trust_env=False) as http:
+
+        async def expect(status, cause):
+            warnings = [f"KV cannot be transferred: --path requires RDMA, but {cause}. Run `kvferry doctor` for details."]
+
+            async def matches():
+                response = await http.get(f"http://{address}/ready")
+                return response.status_code == status and response.json().get("warnings") == (warnings if cause else None)
+
+            await eventually(matches, "/ready follows the port", PATIENCE)
+
+        await expect(503, "mlx5_0/1 is DOWN" if state == "DOWN" else "this host has no RDMA device")
+        (warning,) = readiness(MagicMock(nodes=lambda: [node.describe()]), None)["warnings"]
+        assert warning.startswith("n cannot transfer KV: --path requires RDMA")
+        verbs.discover.return_value = [port]
+        await expect(200, "")
+        verbs.discover.return_value = down
+        await expect(200, "mlx5_0/1 is DOWN")
 
 
 def test_peer_that_is_reached_over_tcp_is_reported_until_rdma_works_or_it_is_forgotten(verbs):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import wait
 from pathlib import Path
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import Exposed
+from kvferry.transfer.verbs.device import has_rdma_stack
 from kvferry.types import DevicePath
 from kvferry.workers.device.cache_map import CacheMap, map_cache
 from kvferry.workers.device.copier import Copier
@@ -30,6 +32,7 @@ log = logging.getLogger(__name__)
 _DETACHED = "the engine has no sidecar"
 _UNREGISTERED = "the engine has released the memory of its KV cache"
 _RECALL_SECONDS = 10.0
+_CHECK_SECONDS = 2.0
 
 
 class View(NamedTuple):
@@ -49,6 +52,7 @@ class DirectPaths:
     Attributes:
         obstacles: The paths in order of preference, each with why this rank cannot use it, or an empty string.
         caches: The map of each view, by its number. It is empty if no path can address the cache.
+        on_lent: Called on another thread if the path ``rdma`` opens in the middle of a session.
 
     Raises:
         ConfigError: A required path cannot work for this cache.
@@ -70,6 +74,9 @@ class DirectPaths:
         self.caches: dict[int, CacheMap] = {}
         self.reader: NixlReader | None = None
         self.exports: dict[int, Export] = {}
+        self.on_lent: Callable[[], None] = lambda: None
+        self._lock = threading.Lock()  # Orders detach() and a late loan.
+        self._detached = threading.Event()
         self._token = 0
         self._is_registered = False
         try:
@@ -121,21 +128,18 @@ class DirectPaths:
         self.detach()
         if not self.caches or not self._is_registered or pool_dir is None or DevicePath.RDMA not in self.obstacles:
             return
-        try:
-            for number, cache in self.caches.items():
-                self.exports[number] = Export(self.copier.device, cache, pool_dir, attachment, number)
-        except (RuntimeError, OSError) as error:
-            self.detach()
-            self.obstacles[DevicePath.RDMA] = str(error)
-            level = logging.ERROR if self.is_required else logging.WARNING
-            log.log(level, "the direct path rdma is unavailable%s: %s", ", so hand-offs are refused" * self.is_required, error)
-        else:
-            self.obstacles[DevicePath.RDMA] = ""
-        self._report()
+        self._detached = threading.Event()
+        session = pool_dir, attachment, self._detached
+        had_stack = has_rdma_stack()
+        error = self._lend(*session)
+        if isinstance(error, OSError) and not had_stack:
+            threading.Thread(target=self._lend_later, args=session, name="kvferry-lend", daemon=True).start()
 
     def detach(self) -> None:
-        exports = self.exports
-        self.exports = {}
+        with self._lock:
+            self._detached.set()
+            exports = self.exports
+            self.exports = {}
         for export in exports.values():
             self.obstacles[DevicePath.RDMA] = _DETACHED
             export.close()
@@ -154,6 +158,38 @@ class DirectPaths:
         self.detach()
         if self.reader is not None:
             self.reader.close()
+
+    def _lend(self, pool_dir: Path, attachment: int, detached: threading.Event) -> Exception | None:
+        """Lend every view to the sidecar, or none and return the error. If the session ends meanwhile, recall them."""
+        exports = {}
+        failure = None
+        try:
+            for number, cache in self.caches.items():
+                exports[number] = Export(self.copier.device, cache, pool_dir, attachment, number)
+        except (RuntimeError, OSError) as error:
+            failure = error
+        with self._lock:
+            if failure or detached.is_set():
+                for export in exports.values():
+                    export.close()
+                exports = {}
+            if detached.is_set():
+                return failure
+            self.exports = exports
+            self.obstacles[DevicePath.RDMA] = str(failure or "")
+        if failure:
+            level = logging.ERROR if self.is_required else logging.WARNING
+            log.log(level, "the direct path rdma is unavailable%s: %s", ", so hand-offs are refused" * self.is_required, failure)
+        self._report()
+        return failure
+
+    def _lend_later(self, pool_dir: Path, attachment: int, detached: threading.Event) -> None:
+        """Lend the cache once the kernel has loaded its RDMA subsystem. Until then, the sidecar refuses it."""
+        while not detached.wait(_CHECK_SECONDS):
+            if has_rdma_stack():
+                if self._lend(pool_dir, attachment, detached) is None:
+                    self.on_lent()
+                return
 
     def _report(self) -> None:
         """Report whether any path is usable. With the setting "auto", staging is an expected outcome."""

@@ -111,6 +111,14 @@ class DirectReceiver:
             self._post_holds()
         return paths.describe() if has_sidecar else []
 
+    def add_exports(self) -> list[m.Exposed]:
+        """Start to use a cache that was lent in the middle of a session, and return the messages that announce it."""
+        paths = self._paths
+        self._exports = paths.exports | self._exports
+        for chooser in self._choosers.values():
+            chooser.reset(dict(paths.obstacles))
+        return paths.describe()
+
     def load(self, load: Incoming) -> None:
         plan = load.plan
         if plan is None or plan.is_spent or load.after is None or load.error or load.has_ended or self._outbox.link is None:

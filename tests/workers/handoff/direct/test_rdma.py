@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+import threading
 import time
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from kvferry.errors import KvferryError
 from kvferry.transfer.native import verbs
 from kvferry.types import Path
+from kvferry.workers.handoff.direct import choice, dmabufs, nixl_agent, paths
 from kvferry.workers.handoff.direct.pattern import Pattern
 from tests.support.certificates import Pki
 from tests.support.daemons import Daemon
@@ -56,6 +58,35 @@ def test_each_view_of_cache_groups_is_lent_and_written(connect):
         page = sender.kv[0][0][0].nbytes
         assert [(each.path, each.bytes // page) for each in load.result()] == [(Path.RDMA_DIRECT, size) for size in (10, 4, 4)]
         assert (load.metadata, len(send.result())) == (b"token", 3)
+
+
+def test_cache_is_lent_once_the_kernel_has_loaded_its_rdma_modules(connect, monkeypatch):
+    is_loaded = threading.Event()
+    lend = dmabufs.Loan
+
+    def lend_or_refuse(*arguments):
+        if not is_loaded.is_set():
+            raise OSError("the sidecar uses no RDMA device")
+        return lend(*arguments)
+
+    monkeypatch.setattr(dmabufs, "Loan", lend_or_refuse)
+    monkeypatch.setattr(paths, "has_rdma_stack", is_loaded.is_set)
+    monkeypatch.setattr(paths, "_CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(choice, "_MIN_BACKOFF_SECONDS", 0.01)
+    monkeypatch.setattr(nixl_agent, "list_packages", lambda *_: [])
+    others = set(threading.enumerate())
+    sender, receiver = connect(device_path="auto")
+    waiting = [each for each in threading.enumerate() if each.name == "kvferry-lend" and each not in others]
+    assert hand_off(sender, receiver).path is Path.SHM
+
+    earlier = sender.cache.send("earlier", len(SOURCE))
+    earlier.write(SOURCE)
+    is_loaded.set()
+    wait_until(lambda: not any(each.is_alive() for each in waiting))
+    (report,) = receiver.cache.receive("earlier", TARGET, sender.cache.address).result()
+    assert report.path is Path.SHM  # The sidecar does not know the blocks of an offer that was made before the loan.
+    earlier.result()
+    wait_until(lambda: hand_off(sender, receiver).path is Path.RDMA_DIRECT)
 
 
 def test_rails_and_rate_cap_apply(connect, tmp_path):
