@@ -89,7 +89,8 @@ class Deployment:
     async def start_pair(self, model, prefill_flags, decode_flags, prefill_python=PYTHON):
         pair = await self.start("prefill", model, prefill_flags, prefill_python), await self.start("decode", model, decode_flags)
         await ready([instance.url for instance in pair])
-        await verify_fleet([pair[0].url], [pair[1].url], directory=self.target, has_stores=True)
+        has_stores = "--no-enable-prefix-caching" not in prefill_flags + decode_flags
+        await verify_fleet([pair[0].url], [pair[1].url], directory=self.target, has_stores=has_stores)
         return pair
 
     async def start_router(self, decode, *flags):
