@@ -67,6 +67,13 @@ def test_a_file_has_the_versioned_package_a_snake_case_name_and_its_import_path(
 
 
 @each_file
+def test_all_files_share_one_go_and_java_package(file: FileDescriptor) -> None:
+    options = file.GetOptions()
+    assert options.go_package == "kvferry/v1;kvferryv1"
+    assert options.java_package == file.package  # The default, which code generated from earlier releases has.
+
+
+@each_file
 def test_names_follow_the_case_conventions(file: FileDescriptor) -> None:
     for message in _messages(file):
         assert PASCAL.fullmatch(message.name)
