@@ -31,6 +31,16 @@ def start_process(*command, original=asyncio.create_subprocess_exec, **options):
     )
 
 
+def record_trails():
+    """Record streams as on vLLM's V2 model runner, which GPUs use and its wheel for CPUs lacks.
+
+    The V1 runner cannot resume a trail, so the router would have it echo the prompt's token IDs. No turn here fails over.
+    """
+    from kvferry.workers.vllm.compat import resume
+
+    resume.find_setting_obstacle = lambda engine: None
+
+
 def serve(module):
     gc.set_threshold(DEFAULT_GC_THRESHOLD)  # The imports have raised it, which would hide the cost of allocations.
     tempfile.tempdir = None
@@ -44,6 +54,7 @@ def serve(module):
         from tests.vllm.forking import fork_workers
 
         fork_workers()
+        record_trails()
         runpy.run_module(module, run_name="__main__")
 
 
