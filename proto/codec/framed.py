@@ -213,7 +213,14 @@ class FramedChannel(_Frames):
             yield
         finally:
             self._num_batches -= 1
-            self._flush()
+            self.flush()
+
+    def flush(self) -> None:
+        """Write the requests that :meth:`batch` is holding back."""
+        frames = self._unsent
+        self._unsent = []
+        if frames and self.is_open:
+            self.transport.write(b"".join(frames))
 
     def connection_lost(self, exc: Exception | None) -> None:
         for responses in self._calls.values():
@@ -224,14 +231,8 @@ class FramedChannel(_Frames):
             self.transport.write(frame)
             return
         if not self._unsent:
-            asyncio.get_running_loop().call_soon(self._flush)
+            asyncio.get_running_loop().call_soon(self.flush)
         self._unsent.append(frame)
-
-    def _flush(self) -> None:
-        frames = self._unsent
-        self._unsent = []
-        if frames and self.is_open:
-            self.transport.write(b"".join(frames))
 
     def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float, route: str) -> int:
         number = next(self._numbers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 
 import numpy as np
@@ -19,7 +20,7 @@ class BlockStream:
 
     def __init__(self, memory: Bytes, blocks: Sequence[BlockId], block_bytes: int) -> None:
         starts = [place for place, block in enumerate(blocks) if not place or block != blocks[place - 1] + 1]
-        self._offsets = np.array(starts) * block_bytes  # Each run of consecutive blocks starts at one of these byte offsets.
+        self._offsets = [start * block_bytes for start in starts]  # Each run of consecutive blocks starts at one of these.
         self._runs = [
             memory[blocks[start] * block_bytes : (blocks[end - 1] + 1) * block_bytes]
             for start, end in zip(starts, [*starts[1:], len(blocks)], strict=True)
@@ -30,7 +31,7 @@ class BlockStream:
         views = []
         end = offset + nbytes
         while offset < end:
-            index = int(self._offsets.searchsorted(offset, "right")) - 1
+            index = bisect_right(self._offsets, offset) - 1
             views.append(self._runs[index][offset - self._offsets[index] :][: end - offset])
             if not len(views[-1]):
                 raise ProtocolError("the stored data describes bytes beyond its end")

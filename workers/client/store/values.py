@@ -37,6 +37,7 @@ Parts = Sequence[Bytes]
 _MAX_IN_FLIGHT = 8  # Each call works on at most this many values at once. A sidecar restores up to 16 at once.
 _MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
 _MAX_BULK_DELETES = 4096  # Bulk deletes use larger requests, because each request costs a pass over the disk's index.
+_MIN_OVERLAP_BYTES = 256 << 10  # Copying this much takes longer than waking the sidecar.
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
 
@@ -207,7 +208,8 @@ class Values:
         with self._store.hold(attachment, keys, retention) as hold:
             if await hold.reserve(key_salt):
                 return False
-            await run_copy(partial(self._fill, self._view(attachment, hold), header, alias, value), header.nbytes)
+            fill = partial(self._fill, self._view(attachment, hold), header, alias, value)
+            await _flush_and_copy(attachment, fill, header.nbytes)
             if not verifies:
                 await hold.commit(0)
                 return True
@@ -253,9 +255,8 @@ class Values:
                     if not was_extended and (keys := header.list_keys(heads[index], self._block_bytes)) != hold.keys:
                         continue
                     if is_whole:
-                        results[index] = await run_copy(
-                            partial(take, index, stream, header.nbytes), header.nbytes if copies else 0
-                        )
+                        copy = partial(take, index, stream, header.nbytes)
+                        results[index] = await _flush_and_copy(attachment, copy, header.nbytes if copies else 0)
                         await confirm_read(hold, started)
                     return
 
@@ -281,6 +282,13 @@ def _copy_parts(stream: BlockStream, parts: Parts, nbytes: int, *, to_stream: bo
 async def _run_each(attachment: Attachment, work: Callable[[int], Awaitable[None]], num_values: int) -> None:
     with attachment.framed.batch() if attachment.framed and num_values > 1 else nullcontext():
         await run_windowed(work, range(num_values), _MAX_IN_FLIGHT)
+
+
+async def _flush_and_copy(attachment: Attachment, copy: Callable[[], T], nbytes: int) -> T:
+    """Run a copy. If it is long, first send the other values' requests, so that the sidecar serves them meanwhile."""
+    if attachment.framed and nbytes >= _MIN_OVERLAP_BYTES:
+        attachment.framed.flush()
+    return await run_copy(copy, nbytes)
 
 
 async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:

@@ -151,6 +151,23 @@ def test_value_in_memory_takes_one_lease(connect, monkeypatch):
     assert (client.get_value("key"), len(leases)) == (make(3 * BLOCK), 3)
 
 
+def test_no_request_waits_in_the_client_during_a_long_copy(connect, start_sidecar, monkeypatch):
+    client = connect(None, start_sidecar(store_bytes="4MiB"))
+    client.put_value("first", b"attaches the client")
+    channel = client._store.attachment.framed
+    stored = [make(512 << 10, seed) for seed in range(3)]
+    num_unsent = []
+
+    async def copy_inline(copy, _):
+        num_unsent.append(len(channel._unsent))
+        return copy()
+
+    monkeypatch.setattr(values, "run_copy", copy_inline)
+    client.put_values(["a", "b", "c"], stored)
+    assert client.get_values(["a", "b", "c"]) == stored
+    assert num_unsent == [0] * 6
+
+
 def test_delete_waits_for_a_reader(connect):
     client = connect(None)
     client.put_value("key", b"value")
