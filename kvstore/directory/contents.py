@@ -17,6 +17,7 @@ from kvferry.types import BlockId, NodeAddress
 
 # Handling this many keys takes about 1.5 ms. A step does so for the pool's journal, the disk's journal and the scan.
 _KEYS_PER_STEP = 512
+_ROTATED_KEYS = _KEYS_PER_STEP // 2  # The check for missed removals takes this many from each of the inventory's two sets.
 
 
 class Pool(Protocol):
@@ -74,8 +75,8 @@ class Contents:
         if self._disk is not None:
             self._follow_disk(self._disk)
         if self._num_doubtful:
-            keys = self.inventory.rotate(_KEYS_PER_STEP)
-            self._num_doubtful = max(0, self._num_doubtful - _KEYS_PER_STEP)
+            keys = self.inventory.rotate(_ROTATED_KEYS)
+            self._num_doubtful = max(0, self._num_doubtful - _ROTATED_KEYS)
             self._refresh(keys)
         elif self._listing is not None and self._may_list():
             if (batch := next(self._listing, None)) is None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from kvferry.keys import BlockKey
-from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, key_bits
+from collections.abc import Sequence
+
+import numpy as np
+
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes, Stored
@@ -94,11 +98,10 @@ class Inventory:
         for key in report.stored:
             self._unreported.pop(key)
             self._reported.add(key)
-            self._xor ^= key_bits(key)
         for key in report.removed:
             self._removed.pop(key)
             self._reported.remove(key)
-            self._xor ^= key_bits(key)
+        self._xor ^= _xor_keys(report.stored + report.removed)
         self._resync = digest != InventoryDigest(len(self._reported), self._xor)
         return not self._resync
 
@@ -110,3 +113,9 @@ class Inventory:
     def is_reported(self) -> bool:
         """Whether all changes have been reported."""
         return not self._unreported and not self._removed and not self._resync
+
+
+def _xor_keys(keys: Sequence[BlockKey]) -> int:
+    """Return the XOR of the keys' :func:`placements.key_bits`, without a Python call for each."""
+    words = np.frombuffer(b"".join(keys), "<u4")
+    return int(np.bitwise_xor.reduce(words[:: KEY_BYTES // words.itemsize]))

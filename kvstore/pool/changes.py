@@ -36,7 +36,8 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
     for _ in range(_MAX_SCANNED_BATCHES):
         if next_block >= len(table.slots) or len(events) >= max_events:
             break
-        events += [Stored(key, table.tree.stored[key].parent) for key in table.list_keys(next_block, max_events)]
-        next_block += max_events
+        num_blocks = max_events - len(events)
+        events += [Stored(key, table.tree.stored[key].parent) for key in table.list_keys(next_block, num_blocks)]
+        next_block += num_blocks
     position = changes.position if next_block >= len(table.slots) else ~(changes.position << _ID_BITS | next_block)
     return Changes(position, tuple(events), changes.is_snapshot)

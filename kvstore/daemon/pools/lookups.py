@@ -29,7 +29,7 @@ _MAX_CHAIN_BYTES = 8 << 20
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
-_EVENTS_PER_STEP = 2048  # Applying this many journal events blocks the event loop for about 2 ms.
+_EVENTS_PER_STEP = 1024  # Applying this many journal events blocks the event loop for about 1 ms.
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
