@@ -16,6 +16,9 @@ from kvferry.router.links.polish import End
 BUSY_FRACTION = 0.5
 """From this load on, the bandwidth that is left no longer predicts a probe's rate."""
 
+# A port's capacity is an estimate. From this load on, a probe need not get more than the port's other queue pairs.
+_MAYBE_BUSY_FRACTION = 0.35
+
 LOSS_FRACTION = 0.001
 
 FRESH_SECONDS = 3.0
@@ -38,11 +41,15 @@ class PortUse(NamedTuple):
 
 
 class Transfers(NamedTuple):
-    """The KV traffic around a link. ``own_rate`` is that of its own transfers, and each end is (forward, reverse)."""
+    """The KV traffic around a link. Each end is (forward, reverse).
+
+    ``own_rate`` is that of the link's own transfers, and ``queue_pair_rate`` that of one of their queue pairs.
+    """
 
     own_rate: float = 0.0
     sender: tuple[PortUse, PortUse] = PortUse(), PortUse()
     receiver: tuple[PortUse, PortUse] = PortUse(), PortUse()
+    queue_pair_rate: float = 0.0
 
 
 class EndLoad(NamedTuple):
@@ -62,7 +69,9 @@ def predict_rate(load: EndLoad, uses: tuple[PortUse, PortUse], idle_rate: float,
     """Return the bytes per second that a queue pair should get from one port, or 0 if nothing predicts that."""
     forward, reverse = uses
     if not load.is_busy:
-        return idle_rate * (1 - max(load.forward, load.reverse) / load.capacity)
+        remainder = idle_rate * (1 - max(load.forward, load.reverse) / load.capacity)
+        may_be_full = load.forward >= _MAYBE_BUSY_FRACTION * load.capacity
+        return min(remainder, forward.typical) if may_be_full and forward.typical else remainder
     is_useful = max(forward.delivered, reverse.delivered) >= BUSY_FRACTION * load.capacity / 2
     if load.loss_fraction >= LOSS_FRACTION and not is_useful:  # Go-back-N fills a lossy port with copies.
         return _MIN_SHARE * idle_rate
@@ -112,4 +121,5 @@ class RecentTraffic:
             max(own.bytes_per_second, own.active_bytes_per_second) if own else 0.0,
             (summarize(self._sent, sender), summarize(self._received, sender)),
             (summarize(self._received, receiver), summarize(self._sent, receiver)),
+            own.active_bytes_per_second if own else 0.0,
         )

@@ -33,6 +33,9 @@ _LOSS_MULTIPLE = 3
 _MIN_RETRANSMITS = 5
 _QUIET_FRACTION = 0.35
 _SIGNALS = {signal.value: signal for signal in Signal}
+# A NIC also times out and retransmits behind a long queue or a dead port. Only a gap in the sequence proves packet loss.
+_TIMEOUTS = (Signal.ACK_TIMEOUTS, Signal.RETRANSMITS, Signal.RETRIES_EXCEEDED)
+_GAPS = (Signal.SEQUENCE_ERRORS, Signal.OUT_OF_SEQUENCE)
 
 
 def diagnose(probe: Probe) -> Diagnosis:
@@ -40,7 +43,11 @@ def diagnose(probe: Probe) -> Diagnosis:
     counts = {_SIGNALS[name]: count for name, count in probe.counters.items() if name in _SIGNALS}
     if _compute_loss(probe) > _TCP_LOSS_FRACTION:  # A probe builds a queue of its own, which must not hide the loss.
         counts.pop(Signal.QUEUED_PACKETS, None)
-    return classify(counts)
+    if probe.path != "rdma":
+        return classify(counts)
+    # Port counters also cover other peers and the last seconds, so gaps count only if both ends saw them during the probe.
+    is_measured = probe.sender_load and probe.receiver_load and Signal.SENT_PACKETS in counts
+    return classify(counts, _TIMEOUTS + _GAPS if is_measured and not _compute_loss(probe) else _TIMEOUTS)
 
 
 def _compute_loss(probe: Probe) -> float:
@@ -192,7 +199,10 @@ class Comparison:
         )
         if not near.is_busy and not far.is_busy:
             return Outcome(self._probe.bytes_per_second / predicted)
-        rate = max(self._probe.bytes_per_second, self._transfers.own_rate)
+        # On a port that is usually full, the baseline is one queue pair's share. The sum of several would hide a fault.
+        is_baseline_shared = max(self._usual.sent_rate, self._usual.received_rate) > self._expected
+        own_rate = self._transfers.queue_pair_rate if is_baseline_shared else self._transfers.own_rate
+        rate = max(self._probe.bytes_per_second, own_rate)
         if rate >= MAX_SLOW_RATIO * idle_rate:
             return Outcome(1.0, rate)
         return Outcome(min(1.0, rate / predicted), rate) if predicted else Outcome(None)

@@ -156,7 +156,11 @@ class Incidents:
                     witnesses[other] = None
                 elif now - link.slow_since < _WITNESS_SECONDS * (1 + other.is_unsettled):
                     waiting.add(link)
-        scopes = attribute({(link.sender, link.receiver): link.ratio for link in witnesses})
+        ratios = {(link.sender, link.receiver): link.ratio for link in witnesses}
+        for link in slow:
+            for other in self._list_agreeing(link):
+                ratios.setdefault((other.sender, other.receiver), link.ratio)
+        scopes = attribute(ratios)
         for link in slow:
             culprit = _blame(link, scopes[link.sender, link.receiver])
             links, num_links = self._list_links(culprit)
@@ -165,6 +169,15 @@ class Incidents:
                 yield culprit
             elif link.is_persistent and link not in waiting and not self._has_slow_acks(link):
                 yield culprit if culprit.scope is Scope.PATH else _blame(link, Scope.UNKNOWN)
+
+    def _list_agreeing(self, slow: LinkSeries) -> Iterator[LinkSeries]:
+        """Yield the links that count as slow too, because most links of their port are and they get hardly more.
+
+        Their own probes cannot tell, since a busy port at their other end would also explain their rate.
+        """
+        for links in (self._matrix.list_row(slow.sender), self._matrix.list_column(slow.receiver)):
+            if 2 * sum(link.is_still_slow for link in links) > len(links):
+                yield from (link for link in links if link.probed_at >= slow.slow_since and _gets_as_little(link, slow))
 
     def _has_slow_acks(self, link: LinkSeries) -> bool:
         """Return whether one of the link's ports is slow in the opposite direction, which carries the link's ACKs."""
@@ -197,7 +210,7 @@ class Incidents:
         if diagnosis and diagnosis.cause:
             incident.cause = diagnosis.cause.value
         else:
-            incident.cause = "unreachable" if all(probe.error for probe in probes) else "unknown"
+            incident.cause = "unreachable" if all(link.is_dead for link in slow) else "unknown"
         if incident.culprit.sender and incident.culprit.receiver:
             adjacent = self._matrix.list_adjacent(slow[0])
             extent = f"{sum(each.state == 'healthy' for each in adjacent)} of {len(adjacent)} other links of its ends are healthy"
@@ -211,7 +224,11 @@ class Incidents:
 
 def _is_masked(other: LinkSeries, slow: LinkSeries) -> bool:
     """Return whether a healthy link gets so little from a busy port that it could have the slow link's fault too."""
-    return not other.is_unsettled and other.shared_rate is not None and other.shared_rate < 2 * slow.last.bytes_per_second
+    return not other.is_unsettled and _gets_as_little(other, slow)
+
+
+def _gets_as_little(other: LinkSeries, slow: LinkSeries) -> bool:
+    return other.shared_rate is not None and other.shared_rate < 2 * slow.last.bytes_per_second
 
 
 def _blame(link: LinkSeries, scope: Scope) -> Culprit:

@@ -39,6 +39,7 @@ class _Verdict(NamedTuple):
     is_slow: bool
     is_severe: bool
     is_doubtful: bool
+    has_moved_data: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +92,11 @@ class LinkSeries:
         return self.is_degraded and self._verdicts[-1].is_slow
 
     @property
+    def is_dead(self) -> bool:
+        """Whether its recent bad probes have all failed, and no slow transfer has got through beside them."""
+        return not any(each.is_slow and each.has_moved_data for each in self._verdicts)
+
+    @property
     def is_persistent(self) -> bool:
         """Whether its probes justify an incident without support from other links."""
         return self._num_slow > _NUM_SLOW_TO_DEGRADE
@@ -135,7 +141,8 @@ class LinkSeries:
             self._rates.append(rate)
         self.expected = self.usual_rate if self.has_baseline else fleet_rate or self.usual_rate
         threshold = self._compute_threshold()
-        outcome = Comparison(probe, transfers or Transfers(), self.expected, self._usual).judge(threshold)
+        transfers = transfers or Transfers()
+        outcome = Comparison(probe, transfers, self.expected, self._usual).judge(threshold)
         ratio = outcome.ratio
         self.is_busy = ratio is None
         is_slow = ratio is not None and ratio < threshold
@@ -147,7 +154,9 @@ class LinkSeries:
         if ratio is None:
             return
         self.shared_rate = outcome.shared_rate
-        verdict = _Verdict(at, max(ratio, _MIN_RATIO), is_slow, outcome.is_severe, outcome.is_doubtful)
+        # A transfer at full speed beside a failed probe is from before the fault.
+        has_moved_data = not probe.error or 0 < transfers.own_rate < threshold * self.expected
+        verdict = _Verdict(at, max(ratio, _MIN_RATIO), is_slow, outcome.is_severe, outcome.is_doubtful, has_moved_data)
         self._verdicts = [*self._verdicts[1 - _WINDOW :], verdict]
         if is_slow:
             self.last_slow = probe

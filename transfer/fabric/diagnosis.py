@@ -5,7 +5,7 @@ The result explains a link that is known to be slow. It does not detect one: a h
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -103,8 +103,11 @@ _RULES = (
 _ASSUMED_PACKETS = 100_000
 
 
-def classify(counts: Counts) -> Diagnosis:
-    """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up."""
+def classify(counts: Counts, ambiguous: Collection[Signal] = ()) -> Diagnosis:
+    """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up.
+
+    The ``ambiguous`` signals are listed as evidence, but give no cause.
+    """
     causes = []
     evidence = []
     for rule in _RULES:
@@ -112,7 +115,8 @@ def classify(counts: Counts) -> Diagnosis:
         count = counts.get(rule.signal, 0)
         num_packets = counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
         if count >= max(rule.min_count, rule.min_ratio * (num_packets or _ASSUMED_PACKETS)):
-            causes.append(rule.cause)
+            if rule.signal not in ambiguous:
+                causes.append(rule.cause)
             evidence.append(f"{rule.text}: {count:,}" + (f" in {num_packets:,} packets" if rule.min_ratio * num_packets else ""))
     busy = counts.get(Signal.BUSY_MICROSECONDS, 0)
     limited = counts.get(Signal.RECEIVER_LIMITED_MICROSECONDS, 0)

@@ -16,6 +16,9 @@ from tests.fakes.link_fabric import RATE, ModelledFabric
 
 RAILS = ("mlx5_0/1", "mlx5_1/1")
 UNREACHABLE = {"path": "", "bytes_per_second": 0.0, "error": "timed out", "unreachable": True}
+TIMEOUTS = {"sent_packets": 4330, "retransmits": 32, "retries_exceeded": 4, "ack_timeouts": 32}
+GAPS = {"sent_packets": 3104, "sequence_errors": 50, "out_of_sequence": 59}
+LOSSY = PortLoad(loss_fraction=0.002)
 
 
 def plant(effects, names="abcde", seconds=30, **options):
@@ -150,7 +153,11 @@ def test_a_slow_fabric_is_one_incident_and_steers_nothing():
         ("loss", {"bytes_per_second": RATE / 5, "counters": {"sequence_errors": 90, "sent_packets": 9000}}),
         ("flapping", {"counters": {"link_downed": 2}}),
         ("unreachable", {"bytes_per_second": 0.0, "error": "timed out"}),
+        ("unreachable", {"bytes_per_second": 0.0, "error": "timed out", "counters": TIMEOUTS}),
         ("unknown", 0.2),
+        ("unknown", {"bytes_per_second": RATE / 5, "counters": TIMEOUTS}),
+        ("loss", {"bytes_per_second": RATE / 5, "counters": GAPS, "sender_load": LOSSY, "receiver_load": LOSSY}),
+        ("unknown", {"bytes_per_second": RATE / 5, "counters": GAPS, "sender_load": PortLoad(), "receiver_load": LOSSY}),
     ],
 )
 def test_counters_give_the_cause(cause, fields):

@@ -21,12 +21,13 @@ FAULTS = {
     "dead": lambda network, port: network.impair(port, loss=1.0),
     "unplugged": lambda network, port: network.unplug(port),
 }
+CAUSES = {"lossy": {"loss"}, "slow": {"unknown"}, "dead": {"unreachable"}, "unplugged": {"flapping", "unreachable"}}
 _MAX_DELAY_SECONDS = 30
 _WARM_UP_SECONDS = 4
 
 
 async def measure_detection(fleet, kinds):
-    """Plant each fault in turn, at senders and receivers alternately. Return whether all were named, and nothing else."""
+    """Plant each fault in turn, at senders and receivers alternately. Return whether exactly those were reported."""
     is_right = True
     await fleet.learn_baselines()
     for index, kind in enumerate(kinds):
@@ -39,8 +40,9 @@ async def measure_detection(fleet, kinds):
         print(f"{kind} {port.device}: " + ("missed" if delay is None else f"named after {delay:.1f} s"), flush=True)
         is_right &= delay is not None
         for incident in fleet.list_incidents(started)[0]:
-            print(f"  {'' if is_named(port, incident) else 'WRONG: '}{incident.summary}", flush=True)
-            is_right &= is_named(port, incident)
+            is_accurate = is_named(port, incident) and incident.cause in CAUSES[kind]
+            print(f"  {'' if is_accurate else 'WRONG: '}{incident.summary}", flush=True)
+            is_right &= is_accurate
     return is_right
 
 
