@@ -33,7 +33,7 @@ from kvferry.node import Port, Refusal
 from kvferry.transfer.native.status import EndpointEvent, EventKind, Status
 from kvferry.transfer.polling import start_polling
 from kvferry.transfer.protocol.sockets import parse_host_port
-from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
+from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head, is_prober
 from kvferry.transfer.receive.acceptor import ACCEPTOR
 from kvferry.transfer.receive.inbound import InboundHandshake, Peers
 from kvferry.transfer.regions import Regions
@@ -314,7 +314,8 @@ class Receiver:
             self._count_refusal(_LINK_FAILURE_REASONS[status])
         peer = self._peers.forget(link)
         # Orderly disconnects and local drops are routine, so warn only about failures.
-        level = logging.DEBUG if status in (Status.OK, Status.CANCELLED) else logging.WARNING
+        is_probe_end = status is Status.PEER_LOST and peer is not None and is_prober(peer.identity.address)
+        level = logging.DEBUG if is_probe_end or status in (Status.OK, Status.CANCELLED) else logging.WARNING
         peer_fields = {"peer": peer.identity.address, "path": peer.path.value} if peer else {}
         log.log(level, "inbound link closed %s", shown(**peer_fields, status=status.name, why=why))
 

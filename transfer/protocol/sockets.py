@@ -147,7 +147,7 @@ def read_frame(sock: socket.socket, first_bytes: bytes = b"", first_seconds: flo
         try:
             num_read = sock.recv_into(header)
         except BlockingIOError:
-            raise TimeoutError(f"no frame received within {first_seconds:g} s") from None
+            raise TimeoutError(f"no frame received within {round(first_seconds, 2):g} s") from None
         if not num_read:
             return None
     deadline = time.monotonic() + FRAME_SECONDS
@@ -168,7 +168,7 @@ def read_frame_with_descriptors(sock: socket.socket, seconds: float, most: int) 
     try:
         header, fds, flags, _ = socket.recv_fds(sock, HEAD_BYTES, most, socket.MSG_CMSG_CLOEXEC)
     except BlockingIOError:
-        raise TimeoutError(f"no frame received within {seconds:g} s") from None
+        raise TimeoutError(f"no frame received within {round(seconds, 2):g} s") from None
     try:
         # The ancillary buffer size is rounded up, so one extra descriptor can arrive without MSG_CTRUNC.
         if flags & socket.MSG_CTRUNC or len(fds) > most:

@@ -280,6 +280,11 @@ def make_device_address(pool: NodeAddress, number: int) -> NodeAddress:
     return NodeAddress(pool.node, Incarnation(f"{pool.incarnation}{_DEVICE}{number}"))
 
 
+def is_prober(address: NodeAddress) -> bool:
+    """Return whether ``address`` is that of a sidecar's link probes."""
+    return address.node.endswith(".probe")
+
+
 def name_target(address: NodeAddress) -> str:
     """Return the name by which a data port routes connections to ``address``."""
     return f"{address.node}@{address.incarnation}" if _DEVICE in address.incarnation else address.node

@@ -45,7 +45,7 @@ from kvferry.transfer.protocol.sockets import (
     set_options,
 )
 from kvferry.transfer.protocol.steps import Steps, Wait, run_blocking, wait_for_frame
-from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, StartTls, Welcome, encode
+from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, StartTls, Welcome, encode, is_prober
 from kvferry.transfer.receive.surveys import serve_survey
 from kvferry.transfer.regions import Memory, Regions, peer_memories
 from kvferry.transfer.transports.shm import peer_process
@@ -238,6 +238,7 @@ class InboundHandshake:
         self._count_refusal = refused
         self._verify = verify
         self._peer_name: str | None = None
+        self._is_probe = False
         self._is_served = False
         self._credentials = security.get_credentials()
         # A REFUSE frame carries this identity. Under mTLS, it is withheld until the peer has authenticated.
@@ -262,7 +263,9 @@ class InboundHandshake:
             log.debug("could not accept connection %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)
         except KvferryError as error:
-            log.warning("connection rejected %s", shown(peer=self._peer_name, error=error))
+            # A link probe also tries rails that lead nowhere, and reports its own failures.
+            level = logging.DEBUG if self._is_probe else logging.WARNING
+            log.log(level, "connection rejected %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)
         except Exception as error:  # A handshake thread has no caller that could report the error.
             log.exception("unexpected error during handshake %s", shown(where=self._where()))
@@ -307,6 +310,7 @@ class InboundHandshake:
             if not isinstance(frame, Hello):
                 raise ProtocolError("the first frame on a data connection must be HELLO", where=self._where())
             self._peer_name = str(frame.identity.address)
+            self._is_probe = is_prober(frame.identity.address)
             self._validate_hello(frame, fds)
             if frame.survey is not None:
                 serve_survey(self._sock, self._identity, self._regions.adapters, frame.survey)
@@ -400,4 +404,4 @@ def _is_eventfd(fd: int) -> bool:
 
 
 def _link_closed_error(peer: Peer) -> PeerUnavailableError:
-    return PeerUnavailableError("cannot add a stream to a closed link", where=peer.where(Stage.CONNECT), hint="Open a new link.")
+    return PeerUnavailableError("the receiver has already closed the link", where=peer.where(Stage.CONNECT))

@@ -231,7 +231,9 @@ class ReconnectingLink(NativeLink):
     def _fail(self, error: BaseException) -> None:
         where = Where(stage=Stage.HANDOFF, peer=str(self._target), path=self._path)
         if not self._stopped.is_set():
-            self._error = PeerUnavailableError("the peer was lost", where=where, why=f"reconnecting failed: {error}")
+            # The advice of the last attempt would mislead, because it had only what was left of the grace period.
+            cause = f"{error.what}: {error.why}".removesuffix(": ") if isinstance(error, KvferryError) else error
+            self._error = PeerUnavailableError("the peer was lost", where=where, why=f"reconnecting failed: {cause}")
         self.end()
 
 

@@ -57,12 +57,14 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
     should_warn = True
     try:
         with translate_errors("cannot set up RDMA"):
-            ports = tuple(port for port in select_ports(discover(), settings) if port.active and not port.iwarp)
+            selected = [port for port in select_ports(discover(), settings) if not port.iwarp]
+            ports = tuple(port for port in selected if port.active)
             if not ports:
                 should_warn = policy.paths[0] is Path.RDMA or settings != DEFAULT_RDMA
+                states = "; ".join(f"{port} is {port.state or 'in an unknown state'}" for port in selected)
                 raise ConfigError(
                     "there is no RDMA device to use",
-                    why="no active RoCE or InfiniBand port was found",
+                    why=states or "no active RoCE or InfiniBand port was found",
                     hint="Run `kvferry doctor` to check devices and ports.",
                 )
             require_software()
@@ -330,11 +332,15 @@ class Adapters:
         self.peers = peers
         self.request_scan = request_scan
 
-    def update(self, discovered: Sequence[Port]) -> None:
+    def update(self, discovered: Sequence[Port], *, logs_changes: bool = True) -> None:
         """Apply a scan of the host to the open adapters. :meth:`maintain` then opens the new ports."""
         with self._changing:
             self._inventory.update(discovered)
             changed = [each for each in self._opened if self._refresh(each)]
+            for each in changed:
+                if logs_changes and not each.adapter.is_retired:
+                    level = logging.INFO if each.adapter.port.active else logging.WARNING
+                    log.log(level, "RDMA port changed %s", _describe(each.adapter))
             if changed:
                 self._publish([each.adapter.port for each in changed])
 
@@ -363,10 +369,7 @@ class Adapters:
             log.warning("RDMA port lost %s", shown(port=old, error=error))
             self._retire(opened)
             return True
-        if before == (port, adapter.mtu, adapter.lid, adapter.pkey_index):
-            return False
-        log.log(logging.INFO if port.active else logging.WARNING, "RDMA port changed %s", _describe(adapter))
-        return True
+        return before != (port, adapter.mtu, adapter.lid, adapter.pkey_index)
 
     def _check_removal(self, opened: _Opened) -> None:
         """Retire an adapter whose device is gone without waiting for a scan, so that the next attempt takes another port."""

@@ -33,6 +33,8 @@ class Tier(NamedTuple):
 def select_ports(ports: Sequence[Port], settings: RdmaSettings) -> tuple[Port, ...]:
     """Return the ports that ``settings`` lists, with the settings attached.
 
+    Unless it names devices, a RoCE port of another network namespace is left out if this one has its own.
+
     Raises ConfigError if that excludes all of them, or if none of them is among those assigned to GPUs.
     """
     selected = tuple(replace(port, settings=settings) for port in ports if settings.devices.allows(port.device, port.number))
@@ -42,6 +44,9 @@ def select_ports(ports: Sequence[Port], settings: RdmaSettings) -> tuple[Port, .
             why=f"this host has {', '.join(map(str, ports))}",
             hint="Name RDMA devices as `ibv_devices` lists them, not their network interfaces.",
         )
+    is_named = bool(settings.devices.entries) and not settings.devices.excludes
+    if not is_named and any(gid.is_local for port in selected for gid in _list_routable(port)):
+        selected = tuple(port for port in selected if not _is_foreign(port))
     if selected and settings.gpu_devices.entries and not any(map(_list_gpus, selected)):
         raise ConfigError(
             f"--rdma-gpu-devices {settings.gpu_devices} names no selected port",
@@ -49,6 +54,17 @@ def select_ports(ports: Sequence[Port], settings: RdmaSettings) -> tuple[Port, .
             hint="Name RDMA devices as `ibv_devices` lists them, not their network interfaces.",
         )
     return selected
+
+
+def _list_routable(port: Port) -> list[Gid]:
+    if port.link_layer is not LinkLayer.ETHERNET:
+        return []
+    return [gid for gid in port.gids if not (gid.address.is_link_local or gid.address.is_loopback)]
+
+
+def _is_foreign(port: Port) -> bool:
+    gids = _list_routable(port)
+    return bool(gids) and not any(gid.is_local for gid in gids) and not _list_gpus(port)
 
 
 def list_expected_ports(ports: Sequence[Port], settings: RdmaSettings) -> list[Port]:

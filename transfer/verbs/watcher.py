@@ -53,6 +53,9 @@ class PortWatcher:
 
     def follow(self, adapters: Adapters, settings: RdmaSettings) -> None:
         """Have ``adapters`` use the ports that ``settings`` selects, as they come and go, until it is closed."""
+        ports = None
+        with contextlib.suppress(OSError, ValueError):  # The thread repeats the scan.
+            ports = discover(self._root)
         with self._lock:
             if self._wake_fd is None:
                 with contextlib.ExitStack() as cleanup:
@@ -63,6 +66,8 @@ class PortWatcher:
                 self._wake_fd = wake_fd
                 self._peers = KnownPeers()
             adapters.follow(settings, self._peers, self._request_scan)
+            if ports is not None:  # The pool can then say at once why it lacks a port.
+                adapters.update(ports)
             self._followers.append(adapters)
             self._has_new_follower = True
         self._request_scan()
@@ -104,7 +109,7 @@ class PortWatcher:
                 self._is_scan_requested = False
                 ports = scanner.scan()
                 for adapters in followers:
-                    adapters.update(ports)
+                    adapters.update(ports, logs_changes=adapters is followers[0])
         except (OSError, ValueError) as error:  # A device went away in the middle of the scan.
             log.debug("cannot scan the RDMA ports: %s", error)
             scanner.repeat()

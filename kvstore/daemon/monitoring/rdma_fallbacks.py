@@ -15,6 +15,7 @@ __all__ = ["RdmaFallbacks"]
 
 _REMEMBER_SECONDS = 600.0
 _MAX_PEERS = 1024
+_ADVICE = "Test the link with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
 
 
 class RdmaFallbacks:
@@ -66,7 +67,7 @@ class RdmaFallbacks:
             if not peer:
                 return ""
             detail = self._peers[peer][1].removeprefix("RDMA unavailable: ").rstrip(".")
-            return f"{peer} was not reachable over RDMA{detail and ': '}{detail}. Test the link with `kvferry doctor --peer`."
+            return f"{peer} was not reachable over RDMA{detail and ': '}{detail}. {_ADVICE}"
         if cause:  # Many hosts have an RDMA port without a cable, which matters only once KV crosses the network.
             return f"{cause}. Run `kvferry doctor` for details." if self._is_expected or peer else ""
         if self._port is not None:

@@ -29,7 +29,7 @@ class Bug:
         setattr(self.owner, self.name, self.replacement)
 
 
-def _do_nothing(*_):
+def _do_nothing(*_, **__):
     pass
 
 

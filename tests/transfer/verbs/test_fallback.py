@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import json
+import os
 import socket
 import sys
 from dataclasses import replace
@@ -30,12 +31,13 @@ from kvferry.proto.codec import shared
 from kvferry.router.admin.views import readiness
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs import connection, providers, registration
-from kvferry.transfer.verbs.adapters import Way, allowed_ports
+from kvferry.transfer.verbs.adapters import Adapters, Way, allowed_ports
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
 from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE
 from kvferry.transfer.verbs.device import discover
 from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.served import ServedRail
+from kvferry.transfer.verbs.watcher import PortWatcher
 from kvferry.types import OwnerId, Path
 from tests.fakes.vllm import free_port
 from tests.support.daemons import Worker, directory_server, eventually, worker_info
@@ -391,6 +393,18 @@ async def test_sidecar_that_requires_rdma_waits_for_its_first_port(verbs, tmp_pa
         await expect(200, "")
         verbs.discover.return_value = down
         await expect(200, "mlx5_0/1 is DOWN")
+
+
+def test_pool_can_explain_a_down_port_before_the_watcher_has_run(verbs, monkeypatch):
+    monkeypatch.setattr(PortWatcher, "_run", lambda _, wake_fd: None)
+    verbs.discover.return_value = [replace(port, state="DOWN") for port in verbs.discover()]
+    watcher = PortWatcher()
+    adapters = Adapters(())
+    watcher.follow(adapters, RdmaSettings())
+    os.close(watcher._wake_fd)
+    assert adapters.explain() == "mlx5_0/1 is DOWN"
+    with pytest.raises(ConfigError, match="mlx5_0/1 is DOWN"):
+        allowed_ports(PathPolicy.parse("rdma"), MEMORY)
 
 
 def test_peer_that_is_reached_over_tcp_is_reported_until_rdma_works_or_it_is_forgotten(verbs):

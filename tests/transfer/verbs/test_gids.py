@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.config.rdma_settings import DeviceList, RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import Gid, GidKind, IPAddress, LinkLayer, Port
 from kvferry.transfer.verbs.gid import choose_gid, ports_toward
+from kvferry.transfer.verbs.selection import select_ports
 
 ADDRESSES = [
     *("10.0.1.1", "10.0.1.2", "10.0.2.1", "192.0.2.7", "169.254.0.1", "127.0.0.1"),
@@ -93,3 +95,18 @@ def test_all_zero_gid_is_never_chosen() -> None:
         choose_gid(port, ipaddress.ip_address("10.0.1.2"))
     given_one = dataclasses.replace(zero, index=1, address=ipaddress.ip_address("10.0.1.1"))
     assert choose_gid(dataclasses.replace(port, gids=(zero, given_one)), ipaddress.ip_address("10.0.1.2")) == given_one
+
+
+@pytest.mark.parametrize(
+    ("own_address", "devices", "expected"),
+    [("10.0.1.1", "all", "a"), ("10.0.1.1", "^c", "a"), ("10.0.1.1", "a,b", "ab"), ("fe80::1", "all", "ab")],
+)
+def test_ports_of_other_namespaces_are_used_only_if_named_or_needed(own_address: str, devices: str, expected: str) -> None:
+    def make_port(device: str, text: str, *, is_local: bool) -> Port:
+        address = ipaddress.ip_address(text)
+        gid = Gid(0, GidKind.ROCE_V2, address, "eth0" if is_local else "", network_of(address), is_local)
+        return Port(device, 1, "", LinkLayer.ETHERNET, False, "ACTIVE", 9000, 50.0, None, (gid,))
+
+    found = [make_port("a", own_address, is_local=True), make_port("b", "10.0.2.1", is_local=False)]
+    selected = select_ports(found, RdmaSettings(devices=DeviceList.parse(devices)))
+    assert "".join(port.device for port in selected) == expected

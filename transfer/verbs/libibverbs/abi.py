@@ -20,7 +20,7 @@ def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
 class IbvDevice(Structure):
     """``ibv_device``. ``dev_name`` is that of its character device, such as ``uverbs0``."""
 
-    _fields_ = (("_0", c_void_p * 2), ("_1", c_int * 2), *_declare(c_char * 64, "name dev_name"))
+    _fields_ = (("_0", c_void_p * 2), ("_1", c_int * 2), *_declare(c_char * 64, "name dev_name"), ("_2", c_char * 512))
 
 
 class IbvContext(Structure):
