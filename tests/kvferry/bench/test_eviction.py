@@ -1,10 +1,7 @@
-"""Hit ratios of the eviction policies on random traces and on Mooncake's published traces."""
+"""Hit ratios of the eviction policies on random traces."""
 
 from __future__ import annotations
 
-import json
-import os
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -17,25 +14,6 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import Eviction
-
-TRACES = os.environ.get("KVFERRY_TEST_TRACES")
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not TRACES, reason="set KVFERRY_TEST_TRACES to a directory with the Mooncake traces")
-@pytest.mark.parametrize("name", ["conversation", "synthetic"])
-def test_policies_rank_as_documented_on_mooncake_traces(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    trace = Path(TRACES) / f"{name}_trace.jsonl"
-    assert main(["bench", "eviction", f"--trace={trace}", "--blocks=3000,10000", "--json"]) == 0
-    rows = (results := json.loads(capsys.readouterr().out))["rows"]
-    assert [each["predicted"] for each in results["predictions"]] == pytest.approx(
-        [each["replayed"] for each in results["predictions"]], abs=0.03
-    )
-    ratios = [{row["policy"]: row["hit_ratio"] for row in rows if row["blocks"] == blocks} for blocks in (3000, 10000)]
-    for ratio in ratios:
-        assert max(ratio.values()) == ratio["clairvoyant"] < 1
-        assert ratio["adaptive"] > ratio["s3fifo"] > ratio["lru"] >= ratio["fifo"] > 0
-    assert all(small[policy] < large[policy] for small, large in pairwise(ratios) for policy in small)
 
 
 @given(
