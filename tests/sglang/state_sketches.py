@@ -19,6 +19,7 @@ from kvferry.workers.audit.jobs import Job
 from kvferry.workers.sglang.audit import layers
 from kvferry.workers.sglang.audit.rows import view_rows
 from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
+from kvferry.workers.sglang.audit.states import copy_states, stack_states
 from tests.sglang import state_pools
 
 WINDOW = 20
@@ -177,3 +178,21 @@ def check_formats(build_rank):
         scales.view(torch.uint8).copy_(torch.randint(120, 130, scales.shape, generator=torch.manual_seed(0)))
         ours = pool._read_sf_interleaved(scales, slot) if pool.mxfp8_sf_interleaved else scales[165][None]
         require(find(pool, "kv"), values[:128].float() * ours[0, -1].float().repeat_interleave(32))
+
+
+def check_stacks():
+    """The states of evenly spaced layers are copied with one kernel, and those of others one by one."""
+
+    def locate(_prompt):
+        return torch.tensor([2])
+
+    for order, sizes in ((1, 2, 3), [3, 1]), ((0, 2), [2, 1]), ((0, 1, 3), [1] * 4), ((1, 0), [1] * 3):
+        pool = torch.arange(4 * 3 * 5).view(4, 3, 5)
+        arrays = [*(pool[number] for number in order), -pool[0]]
+        layers = [SimpleNamespace(described=SimpleNamespace(array=array), locate=locate) for array in arrays]
+        expected = [array[2:].tolist() for array in arrays]
+        stacks = stack_states(layers)
+        copies = copy_states(None, stacks)
+        pool.zero_()
+        assert [len(each.layers) for each in stacks] == sizes
+        assert [(id(layer), copy.tolist()) for layer, copy in copies] == list(zip(map(id, layers), expected, strict=True))

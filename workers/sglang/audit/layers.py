@@ -121,7 +121,8 @@ class Layers:
         num_heads = math.gcd(self._num_state_heads, *sizes) // tp_size
         sections = torch.split(items[0], [size // tp_size for size in sizes], 1)
         heads = [torch.unflatten(each, 1, (num_heads, -1)).transpose(0, 1).flatten(1) for each in sections]
-        return self._tp_rank * num_heads, torch.cat(heads, 1)
+        joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]  # The large states have one section, and need no copy.
+        return self._tp_rank * num_heads, joined
 
     def _add(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
         kind = entry.kind

@@ -20,6 +20,7 @@ from kvferry.workers.audit.digests import Rows
 from kvferry.workers.audit.jobs import Pages
 from kvferry.workers.audit.projection import choose_blocks, derive_seed, project
 from kvferry.workers.sglang.audit.layers import Address, Layers, Prompt, StateLayer, TokenLayer
+from kvferry.workers.sglang.audit.states import copy_states, stack_states
 from kvferry.workers.sglang.cache.buffers import Entry
 from kvferry.workers.sglang.cache.groups import Geometry
 
@@ -70,11 +71,13 @@ class Sketcher:
 
     def __init__(self, entries: Sequence[Entry], geometry: Geometry, window: int, tp_rank: int, rank: int) -> None:
         self._layers = Layers(entries, geometry, window, tp_rank)
+        self._states = stack_states(self._layers.states)
+        self._stored_states = stack_states(each for each in self._layers.states if each.is_stored)
         self._page_size = geometry.page_size
         self.block_tokens = max(geometry.page_size, _MIN_BLOCK_TOKENS)
         self.rank = rank
         self.skipped = tuple(sorted(self._layers.skipped))
-        self.has_stored_states = any(each.is_stored for each in self._layers.states)
+        self.has_stored_states = bool(self._stored_states)
 
     def capture(self, prompt: Prompt, *, is_running: bool, num_locked: int = 0) -> Capture:
         """Snapshot a prompt's KV, copying the parts that later steps may change. This does not wait for the device.
@@ -100,12 +103,11 @@ class Sketcher:
                 spans.append(_Span(layer, stable))
             if volatile:
                 spans.append(_Span(layer, volatile, layer.format.gather(locate(address, volatile))))
-        return Capture(prompt, spans, _copy_states(prompt, self._layers.states))
+        return Capture(prompt, spans, copy_states(prompt, self._states))
 
     def capture_stored_states(self, prompt: Prompt, *, is_arrival: bool) -> Capture:
         """Copy the recurrent states that go to the store, or have arrived from it."""
-        stored = [each for each in self._layers.states if each.is_stored]
-        return Capture(prompt, (), _copy_states(prompt, stored), is_arrival)
+        return Capture(prompt, (), copy_states(prompt, self._stored_states), is_arrival)
 
     def list_rows(self, capture: Capture) -> Iterator[Rows]:
         """Yield the rows of each layer and state that get exact digests."""
@@ -186,11 +188,6 @@ def _select_volatile(layer: TokenLayer, rows: range) -> range:
     if layer.address.is_window or layer.address.is_ring:
         return rows
     return rows[-_NUM_REWRITTEN_DRAFT_ROWS:] if layer.is_draft else range(0)
-
-
-def _copy_states(prompt: Prompt, states: Sequence[StateLayer]) -> list[tuple[StateLayer, torch.Tensor]]:
-    items = {locate: locate(prompt) for locate in {each.locate for each in states}}
-    return [(each, each.described.array.index_select(0, items[each.locate])) for each in states if len(items[each.locate])]
 
 
 def _read_only_row(row: torch.Tensor, *_: int) -> torch.Tensor:
