@@ -75,6 +75,14 @@ def test_bytes_are_equal_in_both_directions_and_bypass_host_memory(stack, sideca
     assert not any(rank.cache._session.attachment.arena.array.any() for rank in ranks)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(("device_path", "path"), [("staged", Path.RDMA), ("rdma", Path.RDMA_DIRECT)])
+def test_audit_locates_damage(stack, sidecars, run_seed, device_path, path):
+    from tests.workers.audit.damaged_handoffs import check_audits  # It imports torch, which is slow in a guest.
+
+    check_audits(*(Rank(stack, sidecar, device_path=device_path) for sidecar in sidecars), path, run_seed)
+
+
 def test_queue_pairs_and_registrations_are_gone_when_the_sidecar_confirms(stack, sidecars, hosts):
     sender = Rank(stack, sidecars[0])
     receiver = Rank(stack, sidecars[1])
