@@ -172,8 +172,9 @@ class SyncOrderRequest(_message.Message):
     DELETES_FIELD_NUMBER: _builtins.int
     WANTS_NEWS_FIELD_NUMBER: _builtins.int
     HORIZONS_FIELD_NUMBER: _builtins.int
-    SKIPPED_FIELD_NUMBER: _builtins.int
+    OWN_HORIZONS_FIELD_NUMBER: _builtins.int
     FLOOR_AGES_FIELD_NUMBER: _builtins.int
+    LOG_ID_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     """The sender's control address."""
     receiver: _builtins.str
@@ -184,6 +185,8 @@ class SyncOrderRequest(_message.Message):
     deletes: _builtins.bytes
     wants_news: _builtins.bool
     """Before it responds, the receiver is to send what the sender lacks."""
+    log_id: _builtins.int
+    """When the sender's logs got their first change, or 0. This identifies them across restarts and changes of name."""
     @_builtins.property
     def sender(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -193,8 +196,8 @@ class SyncOrderRequest(_message.Message):
         """For puts and for deletes, the highest stamp that any sidecar has forgotten of its own changes."""
 
     @_builtins.property
-    def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each of the two, the highest stamp that the sender has forgotten before it could send it to the receiver, or 0."""
+    def own_horizons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each of the two, the highest stamp that the sender has forgotten of its own changes."""
 
     @_builtins.property
     def floor_ages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -212,12 +215,13 @@ class SyncOrderRequest(_message.Message):
         deletes: _builtins.bytes = ...,
         wants_news: _builtins.bool = ...,
         horizons: _abc.Iterable[_builtins.int] | None = ...,
-        skipped: _abc.Iterable[_builtins.int] | None = ...,
+        own_horizons: _abc.Iterable[_builtins.int] | None = ...,
         floor_ages: _abc.Iterable[_builtins.int] | None = ...,
+        log_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "horizons", b"horizons", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "skipped", b"skipped", "wants_news", b"wants_news"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "horizons", b"horizons", "log_id", b"log_id", "own_horizons", b"own_horizons", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "wants_news", b"wants_news"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

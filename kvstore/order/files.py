@@ -47,6 +47,8 @@ class SavedState:
         disk_gaps: The attribute of ``Order``, like ``lost_until``.
         closed_lease: The end of the last ``PutLease`` that was closed.
         is_swept: The sidecar was stopping, and its disks had no record below ``floors``.
+        log_id: The attribute of ``Order``.
+        followed: The ``stamps`` of its ``FollowedLogs``.
     """
 
     stamp: int
@@ -60,6 +62,8 @@ class SavedState:
     lost_until: int = 0
     closed_lease: int = 0
     is_swept: bool = False
+    log_id: int = 0
+    followed: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         floors = []
@@ -78,6 +82,8 @@ class SavedState:
             "lost_until": self.lost_until,
             "closed_lease": self.closed_lease,
             "is_swept": self.is_swept,
+            "log_id": self.log_id,
+            "followed": self.followed,
         }
         text = json.dumps(fields).encode()
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
@@ -107,6 +113,8 @@ class SavedState:
                 fields.get("lost_until", 0),
                 fields.get("closed_lease", 0),
                 fields.get("is_swept", False),
+                fields.get("log_id", 0),
+                {int(log_id): tuple(stamps) for log_id, stamps in fields.get("followed", {}).items()},
             )
         return None
 

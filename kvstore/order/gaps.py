@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 
 from kvferry.kvstore.order.changes import ChangeLog
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP
@@ -12,6 +13,7 @@ from kvferry.kvstore.value_heads import Version
 _LEASE = 3 * SECOND
 _RENEWAL_MARGIN = 2 * SECOND
 _MAX_IDLE = 10 * SECOND
+_MAX_FOLLOWED_LOGS = 4096
 
 
 def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
@@ -49,6 +51,27 @@ class DiskGaps:
         self.applied = max(self.applied, other.applied)
         self.own = list(map(max, self.own, other.own))
         self.fleet = list(map(max, self.fleet, other.fleet))
+
+
+class FollowedLogs:
+    """How far a sidecar has received the changes that each other sidecar has made.
+
+    Attributes:
+        stamps: For the ID of a peer's logs, the stamps up to which its puts and its deletes have arrived or are known to be lost.
+    """
+
+    def __init__(self) -> None:
+        self.stamps: dict[int, tuple[int, ...]] = {}
+
+    def get(self, log_id: int) -> tuple[int, ...]:
+        return self.stamps.get(log_id, (0, 0))
+
+    def advance(self, log_id: int, stamps: Sequence[int]) -> None:
+        if not any(stamps):
+            return
+        if log_id not in self.stamps and len(self.stamps) >= _MAX_FOLLOWED_LOGS:
+            del self.stamps[min(self.stamps, key=lambda each: max(self.stamps[each]))]
+        self.stamps[log_id] = tuple(map(max, zip_longest(self.get(log_id), stamps[:2], fillvalue=0)))
 
 
 @dataclass(slots=True)

@@ -22,8 +22,9 @@ class OrderUpdate:
     deletes: bytes = b""
     wants_news: bool = False
     horizons: tuple[int, ...] = ()
-    skipped: tuple[int, ...] = ()
+    own_horizons: tuple[int, ...] = ()
     floor_ages: tuple[int, ...] = ()
+    log_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)

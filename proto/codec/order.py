@@ -49,7 +49,7 @@ ORDER_UPDATE = derive(
     daemon_pb2.SyncOrderRequest,
     OrderUpdate,
     (lambda m: m.control, "the sender's control address is required"),
-    (lambda m: all(stamp <= MAX_STAMP for stamp in (*m.horizons, *m.skipped)), "a stamp lies too far in the future"),
+    (lambda m: all(stamp <= MAX_STAMP for stamp in (*m.horizons, *m.own_horizons)), "a stamp lies too far in the future"),
     clock=read_stamp,
     puts=_read_changes,
     deletes=_read_changes,

@@ -63,7 +63,6 @@ class Peer:
 
     Attributes:
         seen_at: When it last responded or was listed, on the event loop's clock.
-        delivered: The position in each change log up to which the peer has received the changes, also before it restarted.
         pools: Its entries in the latest listing.
         error: Why the last call failed, if it did.
     """
@@ -71,7 +70,6 @@ class Peer:
     control: str
     name: str
     seen_at: float
-    delivered: list[int]
     incarnation: str = ""
     pools: list[NodeInfo] = field(default_factory=list)
     error: KvferryError | None = None
@@ -182,7 +180,7 @@ class Exchange:
         if self._order.is_empty or (peer := self._find_peer(info)) is None:
             return True
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
-        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version or any(self._find_skipped(peer)):
+        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version or self._has_dropped_unsent(peer):
             await self.send_to([peer], wants_news=is_new)
         return peer.error is None
 
@@ -197,9 +195,8 @@ class Exchange:
             raise OverloadedError(f"{self._address.node} is starting", hint="Retry.")
         for floor, age in zip(update.floors, chain(update.floor_ages, repeat(0)), strict=False):
             order.learn(floor, lead if lead > SECOND else 0, age)
-        order.note_horizons(update.horizons, update.skipped)
-        order.receive(order.puts, parse_rows(update.puts))
-        order.receive(order.deletes, parse_rows(update.deletes))
+        order.note_horizons(update.log_id, update.horizons, update.own_horizons)
+        order.receive(update.log_id, parse_rows(update.puts), parse_rows(update.deletes))
         peer = self._ensure_peer(update.control, update.sender.node)
         self._identify(peer, update.sender.incarnation)
         has_more = False
@@ -269,7 +266,7 @@ class Exchange:
 
     def _ensure_peer(self, control: str, name: str) -> Peer:
         if control not in self.peers:
-            self.peers[control] = Peer(control, name, self._now(), [changes.end for changes in self._order.logs])
+            self.peers[control] = Peer(control, name, self._now())
             self._order.notify()
         peer = self.peers[control]
         peer.name = name
@@ -362,8 +359,9 @@ class Exchange:
             deletes=pages[1],
             wants_news=wants_news,
             horizons=tuple(changes.fleet_horizon for changes in order.logs),
-            skipped=self._find_skipped(peer),
+            own_horizons=tuple(changes.own_horizon for changes in order.logs),
             floor_ages=tuple(map(order.measure_age, floors)),
+            log_id=order.log_id,
         )
         receipt = await self._call(peer, update)
         order.clock.observe(receipt.clock)
@@ -372,19 +370,14 @@ class Exchange:
         peer.is_met = True
         peer.seen_at = self._now()
         sent.ends = list(map(max, sent.ends, ends))
-        peer.delivered = list(map(max, peer.delivered, ends))
         sent.floors.update((floor.scope, floor) for floor in floors)
         if has_all_floors:
             sent.floors_version = max(sent.floors_version, version)
         return not is_last or receipt.has_more or sent is not peer.sent
 
-    def _find_skipped(self, peer: Peer) -> tuple[int, ...]:
-        """Return, for the put log and the delete log, the timestamp of the last local change that was dropped unsent.
-
-        The timestamp is 0 if ``peer`` received every such change in time.
-        """
-        positions = zip(self._order.logs, peer.delivered, strict=True)
-        return tuple(changes.own_horizon if changes.own_start > position else 0 for changes, position in positions)
+    def _has_dropped_unsent(self, peer: Peer) -> bool:
+        """Return whether a local put or delete may have left the logs before it was sent to ``peer``."""
+        return any(changes.own_start > position for changes, position in zip(self._order.logs, peer.sent.ends, strict=True))
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
         if peer.is_met and not peer.error:

@@ -42,6 +42,8 @@ class GatedDisk(Protocol):
 
     @property
     def directories(self) -> Sequence[Path]: ...
+    @property
+    def is_whole(self) -> bool: ...
     def index(self) -> DiskIndex | None: ...
     def describe_failure(self) -> str: ...
     def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool: ...
@@ -78,6 +80,22 @@ class Gate:
         self.origin = next(node.order.origins)
         self._named_store: Store | None = None
         self._format_name = ""
+        node.order.pools.append(self)
+
+    @property
+    def open_format(self) -> str:
+        """The name in ``Order.disk_gaps`` of the disk format that :meth:`may_have` covers, or ""."""
+        disk = self._node.disk
+        is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
+        return self._format_name if is_open else ""
+
+    def may_have(self, head: BlockKey) -> bool:
+        """Return whether the pool has a value's first block on disk, or in memory from where it may reach a disk."""
+        disk = self._node.disk
+        store = self._node.store_or_none
+        if disk is None or store is None:
+            return False
+        return disk.may_have(head) or store.count_prefix((head,)) > 0
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Timestamp a value that a client has just stored, which makes it the latest version of its key.
@@ -96,8 +114,10 @@ class Gate:
         write_stamp(arena, store.layout, block, stamp)
         for key in keys:
             order.record(order.puts, key, stamp, self.origin)
-        lacks_lease = self._node.disk is not None and not version.is_immutable and not order.lease.admit(stamp)
-        return replaces or lacks_lease
+        if self._node.disk is None or version.is_immutable:
+            return replaces
+        has_lease = order.lease.admit(stamp)
+        return replaces or not has_lease or self._may_replace_unlogged_copy(keys)
 
     async def save_put(self) -> None:
         """Wait until a disk has a put's record, because another rank or a peer may have the version that it replaces.
@@ -241,6 +261,13 @@ class Gate:
             self._order.note_put(key, version.stamp)
         else:  # Mark the value's age as unknown. Without a timestamp, it would later be dated by its write to the local disk.
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
+
+    def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
+        """Return whether another pool or format of this sidecar may have an earlier version that the put log does not show."""
+        for pool in self._order.pools:
+            if pool is not self and any(map(pool.may_have, keys)):
+                return True
+        return self._order.may_have_closed_copy()
 
     def _is_replaced(self, store: Store, head: BlockKey, version: Version) -> bool:
         order = self._order

@@ -13,7 +13,7 @@ from kvferry.clock import Clock
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
-from kvferry.kvstore.order.gaps import DiskGaps, PutLease
+from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.node import NodeInfo
@@ -45,6 +45,14 @@ class OrderExchange(Protocol):
     async def prepare_source(self, info: NodeInfo) -> bool: ...
 
 
+class OrderedPool(Protocol):
+    """One of the pools that share an :class:`Order`. ``gate.Gate`` implements and documents it."""
+
+    @property
+    def open_format(self) -> str: ...
+    def may_have(self, head: BlockKey) -> bool: ...
+
+
 class Order:
     """One sidecar's fleet clock, erase records (floors) and logs of puts and deletes (changes). Event loop only.
 
@@ -52,6 +60,7 @@ class Order:
         puts: The latest puts in the fleet.
         deletes: The latest deletes, which include the first half of a replace. Puts cannot push them out of this log.
         late: Changes that are older than what those logs have forgotten or lost. They are neither saved nor relayed.
+        log_id: The stamp at which the logs got their first change, or 0. It identifies them to peers across restarts.
         version: Rises with every change.
         last_recorded: The stamp of the latest put or delete of this run.
         lost_until: A crash may have lost the records of this sidecar's puts up to this stamp.
@@ -71,12 +80,15 @@ class Order:
         self.logs = (self.puts, self.deletes)
         self.version = 0
         self.late = ChangeLog(_LOG_CAPACITY)
+        self.log_id = 0
+        self.followed = FollowedLogs()
         self.lease = PutLease()
         self.last_recorded = 0
         self.lost_until = 0
         self.disk_gaps: dict[str, DiskGaps] = {}
         self.issued_by: dict[Scope, float] = {}
         self.erased_at: dict[Scope, float] = {}
+        self.pools: list[OrderedPool] = []
         self.on_floor: list[Callable[[], None]] = []
         self.reporters: list[Callable[[Floor], TierErasure]] = []
         self.storage: OrderStorage | None = None
@@ -120,6 +132,7 @@ class Order:
     def record(self, log: ChangeLog, head: BlockKey, stamp: int, origin: int) -> None:
         """Record a put or delete that a pool is about to acknowledge. ``stamp`` must be fresh from the clock."""
         log.append(head, stamp, origin)
+        self.log_id = self.log_id or stamp
         self.last_recorded = stamp
         if self.storage is not None:
             self.storage.write_recent(head, stamp, is_delete=log is self.deletes)
@@ -131,28 +144,48 @@ class Order:
             self.clock.observe(stamp)
             log = self.puts if stamp > self._get_late_limit(self.puts) else self.late
             log.append(head, stamp, FROM_PEER)
+            self.log_id = self.log_id or self.clock.stamp()
             self.notify()
 
-    def note_horizons(self, horizons: Sequence[int], skipped: Sequence[int]) -> None:
+    def may_have_closed_copy(self) -> bool:
+        """Return whether a disk format that is closed may have values that have left the put log, but would still be served."""
+        if not self.puts.horizon:
+            return False
+        open_formats = {pool.open_format for pool in self.pools}
+        return any(name not in open_formats and gaps.applied >= self.puts.own_horizon for name, gaps in self.disk_gaps.items())
+
+    def note_horizons(self, log_id: int, horizons: Sequence[int], own_horizons: Sequence[int]) -> None:
         """Work out from a peer's message whether any puts or deletes left the fleet's logs before they reached this sidecar.
 
         Call this before the message's changes are added.
         """
-        has_stamped_values = self.puts.end > 1 or self.lost_until or (self.storage is not None and not self.storage.is_complete)
-        for log, horizon, last_skipped in zip(self.logs, horizons, skipped, strict=False):
-            missed = horizon if horizon > max(log.received, log.fleet_horizon) else last_skipped
+        is_complete = self.storage is None or self.storage.is_complete
+        has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
+        first_stamp = self.log_id if is_complete else 0
+        followed = self.followed.get(log_id)
+        for log, horizon, own_horizon, last_followed in zip(self.logs, horizons, own_horizons, followed, strict=False):
+            missed = 0
+            if horizon > max(log.received, log.fleet_horizon):
+                missed = horizon
+            elif own_horizon > max(last_followed, first_stamp):  # Both sides of a partition have gone on writing.
+                missed = own_horizon
             log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
             log.fleet_horizon = max(log.fleet_horizon, horizon)
+        self.followed.advance(log_id, own_horizons)
 
-    def receive(self, log: ChangeLog, rows: Rows) -> None:
-        """Add a peer's puts or deletes.
+    def receive(self, log_id: int, puts: Rows, deletes: Rows) -> None:
+        """Add the next changes of a peer's logs.
 
         Very old ones go to a separate log, so that a returning peer cannot push out newer ones.
         """
-        if len(rows):
-            is_late = rows[:, STAMP] <= self._get_late_limit(log)
-            self.merge(self.late, rows[is_late])
-            self.merge(log, rows[~is_late])
+        latest = [0, 0]
+        for index, (log, rows) in enumerate(zip(self.logs, (puts, deletes), strict=True)):
+            if len(rows):
+                latest[index] = int(rows[:, STAMP].max())
+                is_late = rows[:, STAMP] <= self._get_late_limit(log)
+                self.merge(self.late, rows[is_late])
+                self.merge(log, rows[~is_late])
+        self.followed.advance(log_id, latest)
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
         """Add puts or deletes to one change log, and advance the clock past their timestamps."""
@@ -162,6 +195,7 @@ class Order:
             if origin == FROM_PEER:
                 log.received = max(log.received, latest)
             log.merge(rows, origin)
+            self.log_id = self.log_id or self.clock.stamp()
             self.notify()
 
     def measure_age(self, floor: Floor) -> int:

@@ -311,6 +311,9 @@ class Storage:
         order.clock.observe(state.stamp + self._measure_age(state))
         order.lost_until = max(order.lost_until, state.lost_until)
         order.lease.closed = max(order.lease.closed, state.closed_lease)
+        order.log_id = min(filter(None, (order.log_id, state.log_id)), default=0)
+        for log_id, stamps in state.followed.items():
+            order.followed.advance(log_id, stamps)
         self.peers.update(state.peers)
         for changes, marks in zip(order.logs, state.marks, strict=False):
             changes.merge_marks(marks)
@@ -344,7 +347,7 @@ class Storage:
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
         # Save after each quarter turn of a change log, so that the disks' saved progress stays ahead of what the logs drop.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
-        gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed)
+        gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
 
     async def _write_state(self, copy: _Copy) -> None:
@@ -365,6 +368,8 @@ class Storage:
             lost_until=order.lost_until,
             closed_lease=order.lease.closed,
             is_swept=version == self._swept_version and copy is not self._local,
+            log_id=order.log_id,
+            followed=dict(order.followed.stamps),
         )
         await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, state.encode()))
         copy.summary = summary

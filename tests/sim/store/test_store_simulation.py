@@ -20,6 +20,7 @@ REGRESSION_SEEDS = {
     39534: "once the log has turned over, the disk's record of a replaced value makes the pool refuse a peer's newer one",
     36575: "the oracle takes the older, shorter value of a holder that was away for a miss",
     37673: "the same after a drain, with the newer value only in a peer's memory",
+    100723: "the oracle expects a pod that has lost its last puts to trust another rank's value that has left the log",
 }
 
 

@@ -11,6 +11,7 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.order import exchange, state, storage
 from kvferry.kvstore.daemon.order.service import OrderService
 from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress
 from tests.fakes.cluster import eventually
@@ -151,3 +152,37 @@ async def test_partition_that_outlasts_the_log_casts_doubt_on_both_sides(fleet):
         delete(order, HEADS)
     fleet.unreachable = set()
     await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")
+
+
+@pytest.mark.parametrize("interruption", ["restart", "new names", "forgotten peers"])
+async def test_partition_casts_doubt_even_if_the_sides_no_longer_know_each_other(fleet, interruption):
+    sides = [await start_holder(fleet, name) for name in "ab"]
+    await delete_in_batches(sides[0], HEADS[:8], sides[1:])
+    fleet.unreachable = {"a", "a2"}
+    parted_at = sides[0].clock.stamp()
+    for order in sides:
+        await delete_in_batches(order, HEADS[: 2 * CAPACITY])
+    if interruption == "forgotten peers":
+        for order in sides:
+            order.exchange.peers.clear()
+    else:
+        suffix = "2" if interruption == "new names" else ""
+        for name in "ab":
+            await fleet.kill(name)
+            (fleet.folder / name).rename(fleet.folder / f"{name}{suffix}")
+        sides = [await fleet.start(f"{name}{suffix}") for name in "ab"]
+    fleet.unreachable = set()
+    await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")
+
+
+async def test_restarts_and_new_sidecars_cast_no_doubt_after_the_logs_have_turned_over(fleet):
+    sides = [await start_holder(fleet, name) for name in "ab"]
+    await delete_in_batches(sides[0], HEADS[: 2 * CAPACITY], sides[1:])
+    await delete_in_batches(sides[1], HEADS[2 * CAPACITY : 4 * CAPACITY], sides[:1])
+    for name in "ab":
+        await fleet.kill(name)
+        (fleet.folder / name).rename(fleet.folder / f"{name}2")
+    orders = [await fleet.start(name) for name in ("a2", "b2", "c")]
+    for order in orders:
+        await order.exchange.send_to(order.exchange.peers.values())
+    assert all(order.deletes.missed <= UNKNOWN_STAMP + 1 for order in orders)

@@ -44,6 +44,7 @@ class Write:
         has_failed_drive: Its sidecar may have been unable to save it.
         reached: The pools that must have dropped what it replaces, by rule 2.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
+        has_left_log: Later puts have pushed it out of the change logs.
         is_forgotten: It left the change logs while a holder was away.
         doubted_by: The hosts that cannot tell whether a put which they have lost has replaced it.
     """
@@ -58,6 +59,7 @@ class Write:
     has_failed_drive: bool = False
     reached: set = field(default_factory=set)
     is_doubtful: bool = False
+    has_left_log: bool = False
     is_forgotten: bool = False
     doubted_by: set[str] = field(default_factory=set)
 
@@ -162,7 +164,7 @@ class Contract:
     def lose_socket_dir(self, host, killed_at):
         """Record that a sidecar may have lost its last puts. They still bind it, unless a drive had failed.
 
-        It may therefore refuse the peers' versions from before its death, unless it knew of them.
+        It may therefore refuse the peers' versions from before its death, unless its saved log has them.
         """
         puts = [each for each in self._writes if each.kind == "put"]
         if killed_at == math.inf or not any(each.host == host for each in puts):
@@ -171,12 +173,17 @@ class Contract:
         for write in puts:
             is_recent = write.ended_at > killed_at - _SYNC_SECONDS
             is_known = write.host == host or any(place.host == host for place in write.reached)
-            if (is_recent or write.has_failed_drive or not is_known) and write.started_at < self._lost_until[host]:
+            is_saved = is_known and not (is_recent or write.has_failed_drive or write.has_left_log)
+            if not is_saved and write.started_at < self._lost_until[host]:
                 write.doubted_by.add(host)
             if write.host == host and is_recent:
                 self._known[host].discard(write)
             if write.host == host and is_recent and write.has_failed_drive:
                 write.older.clear()
+
+    def turn_over_logs(self):
+        for write in self._writes:
+            write.has_left_log = True
 
     def forget_changes(self, *, has_deletes):
         """Record that the changes so far leave the logs while a holder is away. They never reach it, and so cast doubt."""

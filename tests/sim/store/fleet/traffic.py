@@ -114,6 +114,7 @@ class Traffic:
                     order.record(log, self._random.randbytes(16), order.clock.stamp(), origin)
 
         world.log(f"a flood of puts{' and deletes' * has_deletes} on {host.name}")
+        world.contract.turn_over_logs()
         if not world.is_whole:
             world.contract.forget_changes(has_deletes=has_deletes)
         for _ in range(5):

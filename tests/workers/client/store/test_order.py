@@ -13,6 +13,7 @@ import pytest
 from kvferry import errors
 from kvferry.clock import SystemClock
 from kvferry.control import Drain
+from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.order.floors import Floor, Scope
@@ -239,6 +240,31 @@ def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connec
     store = open_mooncake(here, local_rank=1)
     wait_until(lambda: store.get("immutable") == OLD)
     assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None
+
+
+@pytest.mark.parametrize("is_open", [True, False], ids=["open rank", "closed rank"])
+def test_put_is_synced_if_another_rank_may_have_a_version_that_has_left_the_log(join, connect, monkeypatch, is_open):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.kvstore.order.gaps.PutLease.admit", lambda *_: True)
+    sidecar = join("a")
+    with connect(None, sidecar, local_rank=1, **SMALL) as holder:
+        holder.put_value("key", OLD)
+        holder.put_values(list(map(str, range(20))), [b"other"] * 20)
+    if not is_open:
+        sidecar.stop()
+        sidecar.start()
+    writer = connect(None, sidecar, **SMALL)
+    writer.put_value("opens the disk", NEW)
+    wait_until(lambda: sum(bool(pool.open_format) for pool in sidecar.node.order.pools) == 1 + is_open)
+    save_put = Gate.save_put
+    synced = []
+    monkeypatch.setattr(Gate, "save_put", lambda gate: synced.append(gate) or save_put(gate))
+    writer.put_value("key", NEW)
+    assert len(synced) == 1
+    if is_open:
+        writer.put_value("new key", NEW)
+        assert len(synced) == 1
 
 
 def test_peer_serves_a_value_that_is_on_a_stalled_disk_and_has_left_the_log(join, connect, monkeypatch):
