@@ -28,6 +28,7 @@ _SCENARIOS = {
     "host": (World, draw_plan),
     "joint": (World, partial(draw_plan, is_joint=True)),
     "fleet": (FleetWorld, draw_fleet_plan),
+    "absence": (FleetWorld, partial(draw_fleet_plan, forced=("absence", "floods"))),
 }
 
 

@@ -79,7 +79,8 @@ class FleetPlan:
         )
 
 
-def draw_fleet_plan(seed):
+def draw_fleet_plan(seed, *, forced=()):
+    """Draw a plan that has at least the features in ``forced``."""
     random = Random(f"fleet {seed}")
     pool = random.choice(("values", "mooncake", *_CHAIN_POOLS, "values", "mooncake"))
     odds = {
@@ -107,6 +108,6 @@ def draw_fleet_plan(seed):
         batch_blocks=random.choice((3, 16, 16)),
         io_seconds=random.choice((1e-4, 1e-3, 1e-2)),
         max_skew_seconds=random.choice((0.0, 0.0, 4.0, 7200.0)),
-        features=frozenset({"peer", *features}),
+        features=frozenset({"peer", *features, *forced}),
         events=(*random.sample(operations, 2), *random.sample(FAULTS, random.choice((0, 1, 2, 2)))),
     )
