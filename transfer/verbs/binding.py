@@ -49,7 +49,7 @@ def choose_binding() -> tuple[Any, str]:
     try:
         folder = Path(load().__path__[0])
     except ConfigError as error:
-        why = error.what
+        why = error.what if error.__cause__ is None else f"{error.what}: {error.why}"
     else:
         # A wheel's copy of libibverbs cannot load the system's providers, and is not the one that the native core calls.
         if not folder.with_name("pyverbs.libs").exists():

@@ -155,6 +155,7 @@ def test_doctor_names_the_binding_and_how_to_get_pyverbs_even_without_a_device(v
     assert not check().hint
     monkeypatch.setitem(sys.modules, "pyverbs.device", None)
     assert "ctypes" in check().why
+    assert "pyverbs.device" in check().why
     assert "apt-get install python3-pyverbs" in check().hint
     assert "scripts/install-pyverbs" in check().hint
 
