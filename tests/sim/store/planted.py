@@ -138,6 +138,7 @@ def writer_copies_the_next_block(copy_out, blocks, placed):
 # The scenario in which to look for each bug. The bugs above need the faults of one host, and those below the default mix.
 SCENARIO_OF_BUG = dict.fromkeys(PLANTED, "host")
 SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
+SCENARIO_OF_BUG["joint_write_waits_for_ever"] = "joint"
 SCENARIO_OF_BUG["holder_lends_after_missing_changes"] = "absence"
 
 
