@@ -140,7 +140,7 @@ def test_states_are_staged_to_two_ranks_and_audited_there(qwen, add_decode):
 @pytest.mark.healthy_fleet
 def test_each_decode_stage_compares_the_checksum_of_its_own_layers(qwen, add_decode):
     decode = add_decode("deep", pp_size=2)
-    qwen.verify_fleet(qwen.prefill, decode)
+    qwen.verify_fleet(qwen.prefill, qwen.decode, decode)
     qwen.reference.check_pair(qwen.prefill, decode)
     sent, received = (set(re.findall(r"KV checksum (\d+)", each.log.read_text())) for each in (qwen.prefill, decode))
     assert len(sent & received) >= 2 * len(PROMPTS)

@@ -18,7 +18,7 @@ from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.verify.jobs import Job, Progress
 from kvferry.cli.verify.report import build_report, render_html, render_json
 from kvferry.cli.verify.results import NOT_TESTED, OFF, RIGHT, SKIPPED, Row, has_passed, list_features_off
-from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, plan_jobs
+from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, list_absent_tiers, plan_jobs
 from kvferry.cli.verify.session import Session
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
@@ -69,7 +69,8 @@ class _Verification:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_MAX_JOBS + NUM_LOAD_PROMPTS))  # One for each call.
         await self._find_engines()
         session = self.session
-        jobs = [job for job in plan_jobs(session) if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
+        planned = plan_jobs(session)
+        jobs = [job for job in planned if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
         session.progress = Progress(jobs)
         slots = asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
         routes = format_count(len(jobs), "route")
@@ -78,8 +79,6 @@ class _Verification:
         self._console.print(styled(f"Checking {routes} of {instances} with {prompts} as {session.tenant}", "bold"))
         for number in _STOP_SIGNALS if threading.current_thread() is threading.main_thread() else ():
             asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
-        if not any("host" in session.list_tiers(name) for name in session.engines):
-            self._console.print(styled("No instance has a store, so there are no store routes.", "dim"))
         progress = asyncio.create_task(self._show_progress())
         try:
             await asyncio.gather(*(self._run_job(job, slots) for job in jobs))
@@ -88,7 +87,7 @@ class _Verification:
             if why := await session.clean_up():
                 self._add(Row("clean-up", "all stores", NOT_TESTED, f"some blocks may be left: {why}"))
         await session.refresh_features()
-        for row in list_features_off(session.instances.values()):
+        for row in (*list_absent_tiers(planned), *list_features_off(session.instances.values())):
             self._add(row)
 
     async def _show_progress(self) -> None:

@@ -23,6 +23,7 @@ _NUM_ANSWER_TOKENS = 12
 _NUM_QUESTION_TOKENS = 8
 _MAX_STREAM_TOKENS = 2048  # The source must not finish during the move. The router ends the stream once it has continued.
 _MAX_TEXT_FAILOVERS = 10  # Without a trail, only valid text can continue, which random tokens do not always give.
+_NO_TRAILS = "it records no trails, without which no request can move; the row for the feature failover says why"
 _MOVED_WITHOUT_KV = "the request moved, but its KV was computed again; the logs of both instances name the cause"
 
 
@@ -68,7 +69,7 @@ def _plan_interruption(session: Session, check: Check, pair: Pair, arrivals: Cou
     has_trails = session.engines[source].has_trails
     if check is Check.MOVE and not has_trails:
         is_fault = any(not each.expected for each in _list_off(session, source, OptionalFeature.FAILOVER))
-        return _plan_row(check, source, NOT_TESTED if is_fault else SKIPPED, "it records no trails")
+        return _plan_row(check, source, NOT_TESTED if is_fault else SKIPPED, _NO_TRAILS)
     if has_trails and session.instances[source].engine == "sglang" and not session.engines[prefill].has_trails:
         return _plan_row(check, source, SKIPPED, "its prefill instances cannot continue a trail")
     decodes = {*session.engines[prefill].partners} & session.engines.keys()
@@ -145,6 +146,9 @@ async def _check_interruption(session: Session, check: Check, label: str, pair: 
         if not num_tries_left or "failover was not possible" not in answer.reason:
             break
     has_moved_kv = was_loaded(answer, destination.name, "hand-off") and answer.origins[0].instance == source
+    if answer.outcome == "right" and not session.engines[source].has_trails:
+        row = judge_route(check.value, label, [answer])
+        return [replace(row, detail=f"only for plain text, which needs no trail; {row.detail}")]
     if check is Check.FAILOVER or has_moved_kv or answer.outcome != "right":
         return [judge_route(check.value, label, [answer])]
     await session.refresh_features()

@@ -38,8 +38,14 @@ _MAX_PEERS = 4
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2
 _MAX_LOAD_TAIL_TOKENS = 64  # Engines on CPUs have large blocks, and compute slowly.
+_ABSENT_TIERS = {
+    Check.DISK: "none reads from a disk tier",
+    Check.OBJECT: "none reads from an object tier",
+    Check.PEER: "no two stores serve the same model",
+}
 _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode instance's log names the cause"
 _NOT_READ = "the instance computed the prompt instead, as it does if that is faster; see kvferry blocks explain"
+_NO_WHOLE_OBJECTS = f"a hit needs this model's whole window or state, but objects hold only complete runs of {RUN_BLOCKS} blocks"
 _OTHER_KEYS = "their stores share no blocks, because their weights, block sizes or KV formats differ"
 
 
@@ -58,6 +64,13 @@ def plan_jobs(session: Session) -> list[Job]:
         serving = [pair for pair in pairs if session.instances[pair[1].name].model == model]
         jobs.append(Job(Check.LOAD, model, partial(_check_load, session, model, serving), NUM_LOAD_PROMPTS + _NUM_ABORTS))
     return jobs
+
+
+def list_absent_tiers(jobs: Sequence[Job]) -> list[Row]:
+    """Return a row for each tier from which no job reads, so that a setting without effect does not go unnoticed."""
+    planned = {job.check for job in jobs}
+    reasons = _ABSENT_TIERS if Check.MEMORY in planned else {Check.MEMORY: "none reads from a store, so no tier is checked"}
+    return [Row(check.value, "all instances", SKIPPED, why) for check, why in reasons.items() if check not in planned]
 
 
 def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> Iterator[Job]:
@@ -180,17 +193,24 @@ async def _read_stored(
         answers.append(await session.audit(instance.model, route, prompt, skips_cache=True, writer=kept))
     if was_loaded(answers[0], reader, "store"):
         return [judge_route(check.value, label, answers)]
-    has_other_keys = check is Check.PEER and await session.has_other_keys(reader, writer.name, prompt)
-    return [judge_route(check.value, label, answers, _OTHER_KEYS if has_other_keys else _NOT_READ)]
+    row = judge_route(check.value, label, answers, _NOT_READ)
+    if row.detail == _NOT_READ:
+        if check is Check.PEER and await session.has_other_keys(reader, writer.name, prompt):
+            return [Row(check.value, label, SKIPPED, _OTHER_KEYS)]
+        if check is Check.OBJECT and session.engines[reader].details.get("hybrid_cache"):
+            return [Row(check.value, label, SKIPPED, _NO_WHOLE_OBJECTS)]
+    return [row]
 
 
 async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int) -> str:
     """Evict a prompt from the tiers that could serve it in place of the one under test. Return what went wrong, if anything."""
     model = session.instances[name].model
     has_objects = "object" in session.list_tiers(name) and num_blocks >= RUN_BLOCKS
-    for tier in ["host"] + ["disk"] * (check is Check.DISK) + ["object"] * (has_objects and check is not Check.MEMORY):
+    for tier in ["host"] + ["disk"] * (check is Check.DISK) + ["object"] * (check is Check.OBJECT):
         if not await session.wait_for_tier(name, tokens, tier):
             return f"the prompt did not reach the {tier} tier" + "; --disk-write back delays that" * (tier == "disk")
+    if has_objects and check in (Check.DISK, Check.PEER):
+        await session.wait_for_tier(name, tokens, "object")  # An upload must not follow the eviction. There may be none.
     if check in (Check.DISK, Check.OBJECT):
         await session.evict_whole(name, tokens, "host" if check is Check.DISK else "")
     if has_objects and check in (Check.DISK, Check.PEER):

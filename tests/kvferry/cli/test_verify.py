@@ -3,7 +3,7 @@
 import asyncio
 import json
 import signal
-from itertools import cycle, takewhile
+from itertools import count, cycle, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -134,6 +134,32 @@ async def test_peer_with_other_block_keys_is_skipped(monkeypatch, keys, reads_pe
     assert [(row.route, row.outcome) for row in await job.run()] == [expected]
 
 
+@pytest.mark.parametrize(
+    ("check", "details", "outcome"),
+    [("disk", {}, "right"), ("object", {}, "not tested"), ("object", {"hybrid_cache": "True"}, "skipped")],
+)
+async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, details, outcome):
+    """SGLang's first batch of a short prompt fills no object."""
+
+    async def call(request, response):
+        if isinstance(request, pb.LocatePrefixRequest):
+            tiers = ["host", "disk"] + ["object"] * (len(request.prefix.token_ids) > 1000)
+            return response(matches=[{"tiers": [{"tier": tier, "num_blocks": 1} for tier in tiers]}])
+        if isinstance(request, pb.EvictPrefixRequest):
+            return response()
+        origin = {"instance": "a", "source": "store", "num_loaded_tokens": int(check == "disk")}
+        return response(outcome="right", origins=[origin], coverage={})
+
+    monkeypatch.setattr(session_module, "_POLL_SECONDS", 0)
+    monkeypatch.setattr(session_module, "time", SimpleNamespace(monotonic=count().__next__))
+    session = Session(SimpleNamespace(call=call))
+    session.instances = {"a": pb.Instance(engine="sglang", tiers=[{"tier": tier} for tier in ("host", "disk", "object")])}
+    sizes = {"block_tokens": 16, "max_tokens": 2048, "vocab_size": 1000, "num_dp_ranks": 1}
+    session.engines = {"a": pb.EngineDescription(**sizes, details=details)}
+    [job] = [each for each in routes.plan_jobs(session) if each.check.value == check]
+    assert [row.outcome for row in await job.run()] == [outcome]
+
+
 async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_continue():
     reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
 
@@ -147,7 +173,9 @@ async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_
     session.instances = {name: pb.Instance(engine="vllm") for name in "pd"}
     session.engines = {"p": pb.EngineDescription(**sizes, partners=["d"]), "d": pb.EngineDescription(**sizes)}
     [job] = [each for each in routes.plan_jobs(session) if each.check.value == "failover"]
-    assert ([row.outcome for row in await job.run()], reasons) == (["right"], [])
+    [row] = await job.run()
+    assert (row.outcome, reasons) == ("right", [])
+    assert row.detail.startswith("only for plain text")
 
 
 class FakeRouter:
@@ -227,6 +255,12 @@ def test_sampled_pair_hands_off_a_partly_filled_block(router, tmp_path, monkeypa
     monkeypatch.setattr(routes, "MAX_PAIRS", 1)
     assert router.verify(tmp_path)[0] == 0
     assert [length % 16 for length in router.lengths[:3]] == [1, 1, 9]
+
+
+def test_tiers_that_no_instance_has_are_named(router, tmp_path):
+    assert router.verify(tmp_path)[0] == 0
+    notes = json.loads((tmp_path / "report.json").read_text())["notes"]
+    assert {row["check"] for row in notes if row["detail"].startswith("none reads")} == {"disk", "object"}
 
 
 def test_stalled_instance_gets_no_more_prompts(router, tmp_path):
