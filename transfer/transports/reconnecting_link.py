@@ -149,7 +149,9 @@ class ReconnectingLink(NativeLink):
             with self._lock:
                 self._resend_queue.extend(data for _, data in self._recent_notes)
                 self._recent_notes.clear()
-            log.warning("streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
+            is_replaced = self.left() >= self._target_streams  # As when a stream has moved to a better port.
+            level = logging.INFO if is_replaced else logging.WARNING
+            log.log(level, "streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
             self._start_reconnect()
         for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)) if self._resend_queue else ():
             if not self.note(self._resend_queue[0]):

@@ -111,9 +111,8 @@ class RdmaTransport(NativeTransport):
             ports = self._regions.adapters.require_ports()
             if search.is_hopeless():
                 search.advance()
-                raise ConfigError(
-                    "no route to the peer works", why=search.explain(), hint="Test it with `kvferry doctor --peer`."
-                )
+                hint = "Test it with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
+                raise ConfigError("no route to the peer works", why=search.explain(), hint=hint)
             num_spare = 0 if only_port else len(ports) - 1
             # Leave time to try another port. Attempts stop after half of the timeout.
             probe_seconds = min(_PROBE_SECONDS, max(_PROBE_SECONDS, seconds) / 3) if num_spare else _PROBE_SECONDS

@@ -44,6 +44,12 @@ Remote = tuple[int, int, int, bool]
 """A region of the target: (address, size in bytes, rkey, readable)."""
 
 
+def _compute_patience(port: Port) -> float:
+    """Return the seconds for which a queue pair on ``port`` may retransmit. A NIC may take four times the nominal timeout."""
+    settings = port.settings
+    return 4 * (settings.retries + 1) * 4.096e-6 * (1 << settings.timeout)
+
+
 @dataclass(slots=True)
 class _Rail:
     queue: Queue
@@ -55,7 +61,8 @@ class _Rail:
     mtu: int
     is_draining: bool = False
     is_outdated: bool = False  # An outdated rail still works, but is to be replaced with a better one.
-    is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed.
+    is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed or its route is dead.
+    suspect_since: float = math.inf  # Since then its route has seemed dead, and it has delivered nothing.
 
 
 class RdmaLink(ReconnectingLink):
@@ -101,8 +108,13 @@ class RdmaLink(ReconnectingLink):
         self._active_until = -math.inf
         self._has_sent = False
         self._has_outdated = False
+        self._has_suspect = False
         self._steering.subscribe(self)
         self.peer_port = ""
+
+    @property
+    def max_poll_interval(self) -> float:
+        return min(super().max_poll_interval, _REVIEW_SECONDS if self._has_suspect else math.inf)
 
     def connect(self, streams: int, seconds: float, spare: int = 0) -> None:
         super().connect(streams, seconds, spare)
@@ -177,6 +189,29 @@ class RdmaLink(ReconnectingLink):
         if has_changed:
             self._rank_ports(self._list_ports())
             self._review_rails()
+        if has_changed or self._has_suspect:
+            self._cut_dead_rails(now)
+
+    def _cut_dead_rails(self, now: float) -> None:
+        """End the rails whose route has been dead for as long as their retransmissions would last.
+
+        A queue pair notices an outage only while it sends. Otherwise each rail of each link would cost a transfer one timeout.
+        """
+        if self._search is None:
+            return
+        if self._has_suspect:
+            self._count_traffic()
+        self._has_suspect = False
+        for number, rail in self._queues.items():
+            is_down = rail.way.check(rail.mtu) is Condition.DOWN
+            if rail.is_cut or not (is_down or self._search.is_dead(rail.source, rail.destination)):
+                rail.suspect_since = math.inf
+                continue
+            self._has_suspect = True
+            rail.suspect_since = min(rail.suspect_since, now)
+            if now - rail.suspect_since >= _compute_patience(rail.port):
+                rail.is_cut = True
+                self._rails.fail_rail(number)
 
     def _review_rails(self) -> None:
         """End the rails that can no longer work, and mark those that a new one would improve on."""
@@ -317,6 +352,8 @@ class RdmaLink(ReconnectingLink):
             carried = self._rails.carried()
             seconds = self._rails.busy_seconds() if carried else {}
             for number, nbytes in carried.items():
+                if nbytes:
+                    self._queues[number].suspect_since = math.inf
                 self._uses.sent(self._queues[number].port, nbytes)
                 self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))
 

@@ -367,6 +367,7 @@ class Adapters:
             adapter.refresh(port)
         except KvferryError as error:
             log.warning("RDMA port lost %s", shown(port=old, error=error))
+            self._inventory.record_loss(port or old)
             self._retire(opened)
             return True
         return before != (port, adapter.mtu, adapter.lid, adapter.pkey_index)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import logging
 import shlex
 import sys
 from collections.abc import Sequence
@@ -84,6 +85,9 @@ def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:
         ConfigError: pyverbs is not installed or fails to import.
     """
     package = None
+    # Importing pyverbs calls logging.basicConfig(), which does nothing if the root logger has a handler.
+    guard = logging.NullHandler()
+    logging.root.addHandler(guard)
     try:
         package = importlib.import_module("pyverbs") if importlib.util.find_spec("pyverbs") else _load_from(folders)
         importlib.import_module("pyverbs.device")
@@ -99,6 +103,8 @@ def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:
             why=why,
             hint="Run kvferry with the distribution's python3, and install matching versions of python3-pyverbs and libibverbs1.",
         ) from error
+    finally:
+        logging.root.removeHandler(guard)
     return package
 
 

@@ -37,19 +37,24 @@ class Inventory:
         self.selected: Sequence[Port] = ()
         self._settings = settings
         self._absence = ""  # This explains why no port is selected.
+        self._has_had_ports = False
+        self._lost: list[Port] = []  # These ports have stopped responding since the latest scan.
         self._failures: dict[Port, _Failure] = {}
 
     def update(self, discovered: Sequence[Port]) -> None:
         """Take the result of a scan. A port that has changed loses its failures."""
         supported = [port for port in discovered if not port.iwarp and port.link_layer is not LinkLayer.UNKNOWN]
+        self._lost = []
         if self.selected:
+            self._has_had_ports = True
             self._absence = f"{', '.join(map(str, self.selected))} disappeared from this host"
         try:
             # Losing the ports that are assigned to GPUs is no reason to stop using the others.
             selected = select_ports(supported, replace(self._settings, gpu_devices=GpuDevices()))
         except ConfigError as error:
             selected = ()
-            self._absence = f"{error.what}: {error.why}"
+            if not self._has_had_ports:
+                self._absence = f"{error.what}: {error.why}"
         self.selected = [replace(port, settings=self._settings) for port in selected]
         self._failures = {port: failure for port, failure in self._failures.items() if port in self.selected}
 
@@ -69,6 +74,9 @@ class Inventory:
         self._failures[port] = _Failure(why, delay, now + delay)
         return why != previous.why
 
+    def record_loss(self, port: Port) -> None:
+        self._lost = [*self._lost, port]
+
     def record_success(self, port: Port) -> None:
         self._failures.pop(port, None)
 
@@ -77,6 +85,8 @@ class Inventory:
         for port in self.selected:
             if not port.active:
                 causes.append(f"{port} is {port.state or 'in an unknown state'}")
+            elif port in self._lost and port not in in_use:
+                causes.append(f"{port} disappeared from this host, or has stopped responding")
             elif failure := self._failures.get(port):
                 causes.append(f"{port} is active, but RDMA could not be set up: {failure.why}")
             elif not rank_gids(port):

@@ -127,7 +127,8 @@ def _check_port(port: Port) -> Row:
     if port.numa_node is not None:
         about += f", NUMA node {port.numa_node}"
     if not port.active:
-        return Row(what, CheckState.MISSING, about, "Check the cable and the switch, and run `ip link set INTERFACE up`.")
+        interface = next((gid.netdev for gid in port.gids if gid.netdev), "its interface")
+        return Row(what, CheckState.MISSING, about, f"Check the cable and the switch, and that {interface} is set up.")
     try:
         gids = _select_gids(port)
         with contextlib.closing(Adapter(port)) as adapter:
@@ -135,11 +136,11 @@ def _check_port(port: Port) -> Row:
             refusal = refusal_of_dma_bufs(adapter)
     except KvferryError as error:
         return missing(what, error, about)
-    routes = ", ".join(f"{gid.network} from {gid} (GID {gid.index})" for gid in gids)
+    routes = ", ".join(f"{gid.network} as {gid} (GID {gid.index})" for gid in gids)
     limits = adapter.limits
     capacity = f"{limits.qp:,} queue pairs, {limits.mr:,} memory regions and {limits.memory_windows:,} memory windows"
     dma_bufs = f"no dma-buf support: {refusal.why}" if refusal else "has dma-buf support"
-    why = f"{about}, MTU {adapter.mtu}, up to {capacity}; write/read test passed; reaches {routes}; {dma_bufs}"
+    why = f"{about}, MTU {adapter.mtu}, up to {capacity}; write/read test passed; is on {routes}; {dma_bufs}"
     if port.settings.uses_region_keys:
         why += "; region keys let any connected peer write the whole arena"
     if adapter.max_sends < port.settings.queue_depth:

@@ -2,14 +2,16 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
 
+from kvferry.transfer.transports.reconnecting_link import RESUME_SECONDS
 from kvferry.types import Path
 from tests.rdma.pair import SECONDS, daemons
 from tests.rdma.recovery.network import HOSTS
-from tests.rdma.recovery.sidecars import RULE_SECONDS, start_sidecars
+from tests.rdma.recovery.sidecars import OVER_RDMA, RULE_SECONDS, start_sidecars
 from tests.support.daemons import all_free, eventually
 
 
@@ -46,6 +48,23 @@ async def test_both_mtus_are_lowered(network, tmp_path):
         await sidecars.expect_rdma(rail)
         for port in rail:
             port.set_link("mtu 1500")
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_idle_rails_end_when_their_only_cable_is_pulled(network, tmp_path):
+    rail = network.add_rail()
+    async with start_sidecars(tmp_path, num_rails=3) as sidecars:
+        await sidecars.expect_rdma(rail)
+        rail[1].set_link("down")
+
+        async def has_no_rail():
+            return not any([await sidecar.list_used_ports(kind) for sidecar, kind in product(sidecars, OVER_RDMA)])
+
+        await eventually(has_no_rail, "the rails end", RULE_SECONDS)
+        await asyncio.sleep(2 * RESUME_SECONDS)
+        await sidecars.expect_tcp_with_warning()
+        rail[1].set_link("up")
         await sidecars.expect_rdma(rail)
 
 

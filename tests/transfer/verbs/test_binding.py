@@ -52,3 +52,12 @@ def test_any_import_error_is_reported(module: str, tmp_path: Path) -> None:
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / f"pyverbs/{module}.py").write_text("raise ValueError('Context size changed')")
     assert "cannot load pyverbs: ValueError: Context size changed" in loaded_from(tmp_path)
+
+
+def test_pyverbs_cannot_configure_the_root_logger(tmp_path: Path) -> None:
+    (tmp_path / "pyverbs").mkdir()
+    (tmp_path / "pyverbs/__init__.py").touch()
+    (tmp_path / "pyverbs/device.py").write_text("import logging; logging.basicConfig(level=logging.INFO)")
+    script = f"{SCRIPT}\nimport logging\nprint(logging.root.handlers, logging.root.level)"
+    done = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=True)
+    assert done.stdout == "[] 30\n"

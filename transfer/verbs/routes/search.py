@@ -199,10 +199,26 @@ class RouteSearch:
                 return any(self._table.is_redial_due(each.key, now) for each in self._adapters.list_addresses(self.peer_ip))
             return not self._table.is_searching or self._has_working_route()
 
+    def is_dead(self, source: PortGid, destination: PortGid | None) -> bool:
+        """Return whether a route has failed, and either failed again or lost its port on the peer."""
+        if destination is None:
+            return False
+        with self._lock:
+            num_failures = self._table.get_outcome(source, destination).num_failures
+            if num_failures != 1:
+                return num_failures > 1
+            addresses = self._get_addresses()
+            return addresses is not None and all(each.port != destination.port for each in addresses)
+
     def is_hopeless(self) -> bool:
         """Return whether surveys, which are still running, have shown that no route works."""
         with self._lock:
-            if self._addresses is None or self._job is None or self._has_working_route():
+            if self._addresses is None:  # A pool that has not connected yet relies on the surveys of the others.
+                is_current = self._get_addresses() is not None and self._clock.now() < self._peer.listed_at + _RELIST_SECONDS
+                is_current &= self._table.is_searching and not self._is_probe
+            else:
+                is_current = self._job is not None
+            if not is_current or self._has_working_route():
                 return False
             likeliest = self._list_routes()[:1]
             return all(self._table.get_outcome(*route).num_failures >= _MIN_CONCLUSIVE_FAILURES for route in likeliest)
@@ -210,23 +226,24 @@ class RouteSearch:
     def explain(self) -> str:
         """Return why no route works, or "" if one does or the surveys cannot tell."""
         with self._lock:
-            if self._addresses is None or self._has_working_route():
+            addresses = self._get_addresses()
+            if addresses is None or self._has_working_route():
                 return ""
-            if not self._addresses:
+            if not addresses:
                 return f"the peer has no usable RDMA port: {self._peer_problem or 'it has no RDMA device, or does not use any'}"
             routes = self._list_routes()
             failed = self._summarize_outcomes().failed
             if not routes:
                 ours = _name_families(self._adapters.list_addresses(self.peer_ip))
-                theirs = _name_families(self._addresses)
+                theirs = _name_families(addresses)
                 why = f"no link layer or address family is on both hosts: {ours} here, {theirs} on the peer"
             elif failed:
-                source, destination = failed[0]
+                source, destination = max(failed, key=lambda route: self._table.get_outcome(*route).has_worked)
                 cause = self._table.get_outcome(source, destination).why
                 why = f"{len(failed)} of {len(routes)} routes failed, such as {source} to {destination}: {cause}"
             else:
                 return ""
-        causes = why, self._adapters.explain(), self._peer_problem and f"on the peer, {self._peer_problem}"
+        causes = self._adapters.explain(), self._peer_problem and f"on the peer, {self._peer_problem}", why
         return "; ".join(filter(None, causes))
 
     def advance(self) -> None:

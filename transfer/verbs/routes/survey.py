@@ -1,7 +1,8 @@
 """Both ends of a survey, which tests many routes in one handshake.
 
-Each trial connects two small queue pairs and writes one MTU. A dead route takes a second or more to fail, mostly in a system call
-that waits for ARP, so every trial has a thread. Eight ports with three addresses each have over 500 routes to a similar host.
+Each trial connects two small queue pairs and writes a few bytes and then one MTU. A dead route takes a second or more to fail,
+mostly in a system call that waits for ARP, so every trial has a thread. Eight ports with three addresses each have over 500
+routes to a similar host.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from kvferry.transfer.verbs.routes.table import Route
 T = TypeVar("T")
 
 _WRITE_SECONDS = 0.6
+_SMALL_BYTES = 64
 # The pages are never freed, because a device that is being removed can outlive its queue pairs' handles.
 _SOURCE_PAGE = np.zeros(4096, np.uint8)
 _TARGET_PAGE = np.zeros(4096, np.uint8)
@@ -132,12 +134,20 @@ def _accept(end: _End | str, request: TrialRequest) -> TrialTarget | str:
 
 def _write(end: _End, target: TrialTarget) -> str:
     end.queue.connect(target.queue, end.way.gid)
-    page = _SOURCE_PAGE.ctypes.data, end.way.adapter.mtu, end.page.lkey
+    if (status := _write_bytes(end, target, _SMALL_BYTES)) is not WorkStatus.SUCCESS:
+        return work_error(status, Where()).why
+    if _write_bytes(end, target, end.way.adapter.mtu) is not WorkStatus.SUCCESS:
+        mtu = min(end.way.adapter.mtu, target.queue.mtu)
+        return f"a small packet arrived, but not one of {mtu} bytes; check the switches' MTU, or lower --rdma-mtu"
+    return ""
+
+
+def _write_bytes(end: _End, target: TrialTarget, nbytes: int) -> WorkStatus:
+    page = _SOURCE_PAGE.ctypes.data, nbytes, end.page.lkey
     try:
-        status = WorkStatus(try_pair(end.queue.qp, _WRITE_SECONDS, page, (target.address, target.key)))
+        return WorkStatus(try_pair(end.queue.qp, _WRITE_SECONDS, page, (target.address, target.key)))
     except TimeoutError:
-        status = WorkStatus.RETRY_EXC_ERR
-    return "" if status is WorkStatus.SUCCESS else work_error(status, Where()).why
+        return WorkStatus.RETRY_EXC_ERR
 
 
 def _run_all(jobs: Sequence[Callable[[], T]]) -> list[T | str]:
