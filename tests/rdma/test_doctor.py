@@ -102,7 +102,10 @@ def examine_both(hosts: tuple[Host, Host], listening: tuple[str, ...], going: tu
     ]
 
 
-@pytest.mark.parametrize(("mtu", "state", "whose"), [(1500, "ok", ("", "")), (9000, "slow", ("this host's", "the other host's"))])
+@pytest.mark.parametrize(
+    ("mtu", "state", "whose"),
+    [pytest.param(1500, "ok", ("", ""), marks=pytest.mark.extended), (9000, "slow", ("this host's", "the other host's"))],
+)
 def test_pages_cross_between_two_hosts(
     mtu: int, state: str, whose: tuple[str, str], hosts: tuple[Host, Host], set_mtu: Callable[[Host, int], None]
 ) -> None:

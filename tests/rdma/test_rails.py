@@ -100,6 +100,7 @@ async def test_a_port_that_leads_nowhere_is_done_without(is_cut: bool, tmp_path:
             assert [use.sent_bytes for use in await uses(pair.source)] == [0, BYTES // 8]
 
 
+@pytest.mark.extended
 async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
     """Of one, too, that fits into the queues of both."""
     with railed_hosts(SLOW, FAST) as (hosts, _):
@@ -117,6 +118,7 @@ async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
             assert 2 * median(slow for slow, _ in sent) < median(fast for _, fast in sent), sent
 
 
+@pytest.mark.extended  # test_link_probes.py also steers and probes
 def test_links_spread_over_ports_and_can_be_steered_and_probed(tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST, FAST) as ((near, far), _):
         # The peer listens in the subnet of one port, which must not keep the others idle.
