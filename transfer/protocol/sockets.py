@@ -147,7 +147,7 @@ def read_frame(sock: socket.socket, first_bytes: bytes = b"", first_seconds: flo
         try:
             num_read = sock.recv_into(header)
         except BlockingIOError:
-            raise TimeoutError(f"no frame received within {round(first_seconds, 2):g} s") from None
+            raise TimeoutError(f"no frame received within {round(first_seconds or 0.0, 2):g} s") from None
         if not num_read:
             return None
     deadline = time.monotonic() + FRAME_SECONDS
