@@ -61,7 +61,8 @@ class Findings:
         salt = str(request.call.body.get("cache_salt") or "")
         pair = request.run.pair
         steps = []
-        if finding.source == "hand-off" and pair and pair.decode.name in self._cluster.registry.records:
+        blames_pair = finding.source == "hand-off" or finding.is_disputed
+        if blames_pair and pair and pair.decode.name in self._cluster.registry.records:
             error = PeerUnavailableError("an audit found wrong KV", where=Where(Stage.HANDOFF, str(pair)))
             self._auditor.find_backend(pair.decode.name).suspend(pair, error, _SUSPENSION_SECONDS)
             steps.append(f"The pair is suspended for {_SUSPENSION_SECONDS / 60:.0f} minutes.")

@@ -38,15 +38,22 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The first wrong page, on the first instance that had wrong KV. The page's error is 0 if digests have found it."""
+    """The first wrong page, on the first instance that had wrong KV. The page's error is 0 if digests have found it.
+
+    Attributes:
+        is_disputed: Whether the hand-off was exact, but its two instances compute different KV.
+    """
 
     served: Served
     page: WrongPage
     num_wrong: int
     detail: str = ""
+    is_disputed: bool = False
 
     @property
     def source(self) -> str:
+        if self.is_disputed:
+            return "computation"
         page = self.page
         sketch = self.served.sketch
         if not page.error:  # Its block may start with cached tokens, but digests cover only loaded ones.
@@ -61,7 +68,8 @@ class Finding:
             return f"{name}: {self.detail}; source: {self.source}"
         place = part.tensor if part.is_state else f"{part.tensor} of head {page.head}"
         what = f"{name}, rank {part.rank}, {part.layer}, block {page.block} ({place}) {self._describe_error()}"
-        return "; ".join(filter(None, (what, f"source: {self.source}", f"wrong pages: {self.num_wrong}", self.detail)))
+        count = str(self.num_wrong) if page.error else f"at least {self.num_wrong}"  # Digests sum a block's layers.
+        return "; ".join(filter(None, (what, f"source: {self.source}", f"wrong pages: {count}", self.detail)))
 
     def _describe_error(self) -> str:
         if self.page.is_zero:
@@ -172,12 +180,15 @@ class Auditor:
         if is_exact and not last.sketch.parts:
             return [Verdict(Outcome.RIGHT, skipped=("a recomputation (the number format is unknown)",))]
         verdict = await self._compare(audit, recomputer, last)
+        is_disputed = is_exact and recomputer.is_disputed
         verdicts = [verdict if is_exact else _require_complete(verdict)]
         if first is not last and (verdict.first or judges_prefill):
             earlier = await self._compare(audit, recomputer, first)
             _note_finding(audit, first, earlier)
             verdicts.insert(0, earlier if 0 in exact else _require_complete(earlier))
         _note_finding(audit, last, verdict)
+        if is_disputed and (finding := audit.finding) and finding.served is last and finding.source == HANDOFF:
+            audit.finding = await self._arbitrate(audit, recomputer, finding)
         if audit.wants_second_opinion and verdict.outcome is Outcome.RIGHT and last.target.is_sglang:
             verdicts += await self._consult_peer(audit, recomputer)
         return verdicts
@@ -188,6 +199,20 @@ class Auditor:
             return Verdict(Outcome.UNTESTED, reason="no instance can recompute the prompt")
         verdict = await recomputer.compare(served.sketch, targets[0], targets[1] if len(targets) > 1 else None)
         return replace(verdict, skipped=served.sketch.skipped + verdict.skipped)
+
+    async def _arbitrate(self, audit: Audit, recomputer: Recomputer, finding: Finding) -> Finding:
+        """Ask a third instance, if there is one, which end of an exact hand-off computes wrong KV."""
+        sender = audit.served[0]
+        receiver = finding.served.target
+        detail = f"the hand-off was exact, but {finding.detail}"
+        for arbiter in self._list_computers(audit, finding.served)[2:3]:
+            verdict = await recomputer.compare(sender.sketch, arbiter, receiver)
+            if verdict.first and not verdict.reason:  # A reason would say that the receiver has not confirmed it.
+                finding = Finding(sender, verdict.first, verdict.num_wrong)
+                detail += f", and {arbiter.name} agrees with {receiver.name}"
+            elif verdict.outcome is Outcome.RIGHT:
+                detail += f", and {arbiter.name} agrees with {sender.target.name}"
+        return replace(finding, detail=detail, is_disputed=True)
 
     async def _consult_peer(self, audit: Audit, recomputer: Recomputer) -> list[Verdict]:
         """An SGLang prefill instance has only been compared with itself. Return another's verdict, unless that agrees."""

@@ -19,14 +19,21 @@ from kvferry.router.audit.rule import Comparison
 
 
 class Recomputer:
-    """Recomputes one tenant's prompts. ``num_computed`` counts the tokens."""
+    """Recomputes one tenant's prompts.
+
+    Attributes:
+        num_computed: The number of tokens so far.
+        is_disputed: Whether the last comparison has a finding, and its witness and reference compute different KV.
+    """
 
     def __init__(self, tenant: str) -> None:
         self.num_computed = 0
+        self.is_disputed = False
         self._tenant = tenant
 
     async def compare(self, sketch: Sketch, reference: Target, witness: Target | None) -> Verdict:
         """Judge a sketch. That takes one recomputation if it agrees with the first, and at most four."""
+        self.is_disputed = False
         if sketch.obstacle or not sketch.parts:
             return Verdict(Outcome.UNTESTED, reason=sketch.obstacle or "the audit cannot decode this KV's number format")
         rounding = choose_rounding(sketch.engine.details)
@@ -42,6 +49,7 @@ class Recomputer:
         except KvferryError as error:
             return Verdict(Outcome.UNTESTED, reason=f"the prompt could not be recomputed: {error.what}")
         if witness and comparison.is_witness_wrong and comparison.verdict.first:
+            self.is_disputed = True
             return replace(comparison.verdict, reason=f"{witness.name} and {reference.name} compute different KV")
         if witness and obstacle and comparison.verdict.first:
             return replace(comparison.verdict, reason=f"{witness.name} could not confirm it: {obstacle}")

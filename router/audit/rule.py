@@ -37,8 +37,7 @@ class _Evidence:
         self.pages = check_pages(stack, difference, noise)
         self.scale = check_scale(difference, noise)
         self.scores = np.max([each.scores for each in (self.blocks, self.layers, self.pages, self.scale)], axis=0)
-        excess = noise.blocks / predict_noise(stack, ROUNDING_FP8)
-        self.is_too_noisy = np.median(excess[find_early_layers(stack)], axis=0).max() > _MAX_NOISE_FACTOR
+        self.is_too_noisy = _is_too_noisy(stack, noise)
 
     def has_more_than_stray_pages(self) -> bool:
         """Return whether any test fails, apart from pages somewhat over their limit in a few layers of a few blocks."""
@@ -121,6 +120,9 @@ class Comparison:
         references = self._references[stack]
         witnesses = self._witnesses[stack]
         noise = estimate_noise(stack, self._rounding, [*combinations(references, 2), *combinations(witnesses, 2)])
+        reference_noise = estimate_noise(stack, self._rounding, list(combinations(references, 2)))
+        if _is_too_noisy(stack, noise) and not _is_too_noisy(stack, reference_noise):
+            return True  # The witness contradicts itself, as it does if its fault depends on how a prompt is chunked.
         noise = widen_noise(stack, noise)
         return any(_Evidence(stack, each, references, noise).has_more_than_stray_pages() for each in witnesses)
 
@@ -161,6 +163,11 @@ class Comparison:
             return page.first_token if is_reused else self._num_reused, order_layer(page.part.layer), page.first_token
 
         return min((page for each in evidence for page in each.list_first_pages()), key=order)
+
+
+def _is_too_noisy(stack: Stack, noise: Noise) -> bool:
+    excess = noise.blocks / predict_noise(stack, ROUNDING_FP8)
+    return bool(np.median(excess[find_early_layers(stack)], axis=0).max() > _MAX_NOISE_FACTOR)
 
 
 def _choose_nearer(first: Difference, second: Difference) -> Difference:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -17,13 +17,13 @@ from kvferry.cli.admin_client import AdminClient, RouterApi
 from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.verify.jobs import Job, Progress
 from kvferry.cli.verify.report import build_report, render_html, render_json
-from kvferry.cli.verify.results import NOT_TESTED, OFF, RIGHT, SKIPPED, Row, has_passed, list_features_off
+from kvferry.cli.verify.results import NOT_TESTED, OFF, RIGHT, SKIPPED, Row, has_passed, list_features_off, summarize
 from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, list_absent_tiers, plan_jobs
 from kvferry.cli.verify.session import Session
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
 from kvferry.config.verify import Check, VerifyConfig
-from kvferry.errors import ConfigError, KvferryError, NotFoundError
+from kvferry.errors import ConfigError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.launch.status import EXIT_FAILED, EXIT_INTERRUPTED
 from kvferry.proto import admin_pb2 as pb
 
@@ -33,6 +33,7 @@ _STYLES = {RIGHT: "green", NOT_TESTED: "yellow", OFF: "cyan", SKIPPED: "cyan"}
 _INSTANCES_PER_JOB = 4  # So that the checks add little to any instance's load.
 _MAX_JOBS = 16
 _PROGRESS_SECONDS = 15.0
+_SUSPENDED = "it is suspended after an audit's finding; once that is fixed, call LiftSuspensions"
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -44,13 +45,13 @@ def run(config: VerifyConfig) -> int:
         raise ConfigError("kvferry verify needs the router's admin key", hint=hint)
     if config.report and not config.report.parent.is_dir():
         raise ConfigError(f"cannot write --report {config.report}", why="its directory does not exist")
+    if config.report and config.report.is_dir():
+        raise ConfigError(f"cannot write --report {config.report}", why="it is a directory")
     verification = _Verification(AdminClient(router.send), config.skip)
     asyncio.run(verification.run())
     rows = verification.rows
     session = verification.session
-    counts = Counter(row.outcome for row in rows)
-    summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.items()) or "nothing was checked"
-    new_console().print(styled(f"{'Passed' if has_passed(rows) else 'Not passed'}: {summary}.", "bold"))
+    new_console().print(styled(summarize(rows), "bold"))
     if config.report:
         render = render_json if config.report.suffix.lower() == ".json" else render_html
         _write(config.report, render(build_report(rows, session.instances, session.engines)))
@@ -70,7 +71,9 @@ class _Verification:
         await self._find_engines()
         session = self.session
         planned = plan_jobs(session)
-        jobs = [job for job in planned if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
+        jobs = [job for job in planned if job.check.value not in self._skipped]
+        if Check.HANDOFF.value in self._skipped and Check.SPEED.value not in self._skipped:  # One job makes both rows.
+            jobs[:0] = [replace(job, check=Check.SPEED) for job in planned if job.check is Check.HANDOFF]
         session.progress = Progress(jobs)
         slots = asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
         routes = format_count(len(jobs), "route")
@@ -89,6 +92,8 @@ class _Verification:
         await session.refresh_features()
         for row in (*list_absent_tiers(planned), *list_features_off(session.instances.values())):
             self._add(row)
+        for route in await session.list_suspended_pairs():
+            self._add(Row("pair", route, OFF, _SUSPENDED))
 
     async def _show_progress(self) -> None:
         while True:
@@ -107,9 +112,11 @@ class _Verification:
             raise ConfigError("the router does not accept this key as an admin key", hint="Use the key that it was started with.")
         await self.session.calls.repeat(self.session.list_instances)
         instances = self.session.instances.values()
+        if not instances:
+            raise NoWorkersError("the router lists no instance", hint="They may still be starting; see its /ready.")
         if not any(each.engine in ("vllm", "sglang") for each in instances):
             hint = "The reference engine has no audit; `kvferry demo` checks its tokens."
-            raise ConfigError("the router lists no vLLM or SGLang instance", hint=hint if instances else "See its /ready.")
+            raise ConfigError("the router lists no vLLM or SGLang instance", hint=hint)
         # A sidecar without an engine of its own only adds storage or ranks to others.
         wanted = [each for each in instances if each.engine in ("vllm", "sglang") or each.state != "ready"]
         for instance, why in zip(wanted, await asyncio.gather(*map(self._describe, wanted)), strict=True):

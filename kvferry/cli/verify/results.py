@@ -78,6 +78,17 @@ def has_passed(rows: Sequence[Row]) -> bool:
     return {row.outcome for row in rows if row.outcome not in NOTES} == {RIGHT}
 
 
+def summarize(rows: Sequence[Row]) -> str:
+    """Return the last line of a run."""
+    counts = Counter(row.outcome for row in rows)
+    listed = [f"{counts[each]} {each}" for each in (RIGHT, WRONG, SLOW, NOT_TESTED, SKIPPED, OFF) if counts[each]]
+    checks = {row.check for row in rows if row.outcome not in NOTES}
+    if not checks:
+        return "Not passed: nothing was checked, because the fleet has no route for the selected checks."
+    caveat = " Only speed was checked, not the KV." if checks == {"speed"} else ""
+    return f"{'Passed' if has_passed(rows) else 'Not passed'}: {', '.join(listed)}.{caveat}"
+
+
 def list_features_off(instances: Iterable[pb.Instance]) -> list[Row]:
     """Return a row for each feature that is off, with all instances that have the same reason."""
     names: dict[str, list[str]] = {}
@@ -114,11 +125,15 @@ def choose_pairs(engines: Mapping[str, pb.EngineDescription]) -> list[tuple[Endp
 
 
 def choose_lengths(engines: Sequence[pb.EngineDescription], *, is_sampled: bool) -> list[int]:
-    """Return prompt lengths around the block boundaries of a pair, and around the end of the prefill's first chunk."""
+    """Return prompt lengths around the block boundaries of a pair, and around the end of the prefill's first chunk.
+
+    The longest has a second chunk of many tokens, because an engine computes a single token as it does in a decode step.
+    """
     block = max(each.block_tokens for each in engines)
     chunk = engines[0].chunk_tokens
     limit = find_max_length(engines)
-    lengths = (2 * block + 1, chunk + 1) if is_sampled else (block + 1, 2 * block - 1, 2 * block, 2 * block + 1, chunk, chunk + 1)
+    lengths = [2 * block + 1] if is_sampled else [block + 1, 2 * block - 1, 2 * block, chunk, chunk + 1]
+    lengths.append(chunk + block + 1)
     return sorted({min(each, limit) for each in lengths})
 
 

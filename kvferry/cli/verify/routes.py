@@ -44,7 +44,9 @@ _ABSENT_TIERS = {
     Check.PEER: "no two stores serve the same model",
 }
 _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode instance's log names the cause"
-_NOT_READ = "the instance computed the prompt instead, as it does if that is faster; see kvferry blocks explain"
+_NOT_READ = (
+    "the instance computed the prompt instead, as it does if that is faster or the blocks are corrupt; see its sidecar's log"
+)
 _NO_WHOLE_OBJECTS = f"a hit needs this model's whole window or state, but objects hold only complete runs of {RUN_BLOCKS} blocks"
 _OTHER_KEYS = "their stores share no blocks, because their weights, block sizes or KV formats differ"
 

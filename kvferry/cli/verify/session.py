@@ -68,6 +68,13 @@ class Session:
                 if each.name in self.instances:
                     self._add_features(each.name, each.features_off)
 
+    async def list_suspended_pairs(self) -> list[str]:
+        """Return the pairs that clients' requests avoid because of an audit's finding, or none if the router does not respond."""
+        with contextlib.suppress(KvferryError):
+            cluster = await self._client.call(pb.GetClusterRequest(), pb.GetClusterResponse)
+            return [f"{each.prefill} → {each.decode}" for each in cluster.links if "an audit found wrong KV" in each.cause]
+        return []
+
     def _add_features(self, name: str, features: Sequence[pb.FeatureOff]) -> None:
         known = self.instances[name].features_off
         known.extend([each for each in features if each not in known])

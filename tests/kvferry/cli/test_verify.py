@@ -13,7 +13,7 @@ from kvferry.cli.admin_client import RouterApi
 from kvferry.cli.verify import routes
 from kvferry.cli.verify import session as session_module
 from kvferry.cli.verify.report import build_report, render_html, render_json
-from kvferry.cli.verify.results import Row, choose_pairs, judge_speed
+from kvferry.cli.verify.results import Row, choose_lengths, choose_pairs, judge_speed, summarize
 from kvferry.cli.verify.session import Session
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.proto import admin_pb2 as pb
@@ -43,6 +43,18 @@ def test_speed_is_judged_against_the_port_rate(path, rate, added, port_rate, out
     large = pb.AuditPromptResponse(path=path, bytes=1 << 28, transfer_seconds=(1 << 28) / rate, added_seconds=added, seconds=1)
     small = pb.AuditPromptResponse(path=path, bytes=1 << 10, transfer_seconds=0.001, added_seconds=0.001, seconds=0.1)
     assert judge_speed("route", [small, large], port_rate).outcome == outcome
+
+
+@pytest.mark.parametrize("is_sampled", [False, True])
+def test_a_prompt_has_a_second_chunk_of_many_tokens(is_sampled):
+    engine = pb.EngineDescription(block_tokens=16, chunk_tokens=128, max_tokens=1024)
+    assert max(choose_lengths([engine] * 2, is_sampled=is_sampled)) > 128 + 16
+
+
+def test_summary_says_what_was_not_checked():
+    off = Row("feature", "d", "off", "")
+    assert summarize([off]).startswith("Not passed: nothing was checked")
+    assert summarize([off, Row("speed", "p → d", "right", "")]) == "Passed: 1 right, 1 off. Only speed was checked, not the KV."
 
 
 def test_report_names_no_host():
@@ -196,6 +208,8 @@ class FakeRouter:
         elif method == "ListInstances":
             for name, role in (("p", "prefill"), ("d1", "decode"), ("d2", "decode")):
                 response.instances.add(name=name, role=role, engine="vllm", model="m", state="ready").tiers.add(tier="host")
+        elif method == "GetCluster":
+            pass
         elif method == "EvictPrefix":
             if self.eviction_exception:
                 raise self.eviction_exception
@@ -261,6 +275,11 @@ def test_tiers_that_no_instance_has_are_named(router, tmp_path):
     assert router.verify(tmp_path)[0] == 0
     notes = json.loads((tmp_path / "report.json").read_text())["notes"]
     assert {row["check"] for row in notes if row["detail"].startswith("none reads")} == {"disk", "object"}
+
+
+def test_directory_is_refused_as_the_report_before_any_prompt(router, tmp_path):
+    assert main(["verify", "--admin-key=an-admin-key-for-audits", f"--report={tmp_path}"]) == 2
+    assert not router.lengths
 
 
 def test_stalled_instance_gets_no_more_prompts(router, tmp_path):

@@ -19,7 +19,7 @@ from kvferry.errors import ConfigError
 from kvferry.router.audit.sampling import OVERHEAD_TOKENS, Budget
 from tests.fakes import https, vllm
 from tests.fakes.cluster import eventually
-from tests.fakes.verify import ADMIN_KEY
+from tests.fakes.verify import ADMIN_KEY, select
 
 ENGINE = Engine(16, 64, 256, 1000, details={"GPU": "1 x fake"})
 REQUEST = {"model": "m", "prompt": list(range(40)), "max_tokens": 2}
@@ -139,6 +139,16 @@ async def test_finding_is_not_logged_as_a_failure_to_audit(start, caplog):
         await wait_for_audit(fleet, "wrong")
     assert "could not confirm it" in caplog.text
     assert "could not audit" not in caplog.text
+
+
+async def test_verify_names_a_suspended_pair(start, tmp_path):
+    async with start(1.0, wrong="hand-off") as fleet:
+        await fleet.http.post("/v1/completions", json=REQUEST)
+        await wait_for_audit(fleet, "wrong")
+        fleet.decode.wrong = ""
+        await run_verify(fleet, f"--admin-key={ADMIN_KEY}", f"--report={tmp_path}/report.json", select("hand-off"))
+    notes = json.loads((tmp_path / "report.json").read_text())["notes"]
+    assert [row["route"] for row in notes if "suspended" in row["detail"]] == ["prefill-0 → decode-0"]
 
 
 async def test_wrong_handoff_suspends_the_pair(start):

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvferry.common.protocol.audits import Engine, Sketch
+from kvferry.common.protocol.copies import CopyVerdict
+from kvferry.common.protocol.sketches import Outcome
 from kvferry.errors import DeadlineExceededError, ProtocolError
 from kvferry.router.audit.auditor import Audit, Auditor, Served
 from tests.fakes.noisy_kv import draw_kv, shift, split
@@ -56,6 +58,23 @@ async def test_sglang_prefill_instance_that_agrees_only_with_itself(wants_second
     peer = FakeTarget("peer", sketch(KV), is_sglang=True)
     audit = await check(prefill, decode, reference=peer, wants_second_opinion=wants_second_opinion)
     assert ("prefill and peer compute different KV" in str(audit.finding)) == wants_second_opinion
+
+
+@pytest.mark.parametrize(
+    ("third", "blamed", "ending"),
+    [
+        (KV, "prefill", "third agrees with decode"),
+        (OTHER_KV, "decode", "third agrees with prefill"),
+        (None, "decode", "prefill and decode compute different KV"),
+    ],
+)
+async def test_exact_handoff_is_not_blamed_if_its_instances_compute_different_kv(monkeypatch, third, blamed, ending):
+    monkeypatch.setattr("kvferry.router.audit.auditor.compare_copy", lambda *_: CopyVerdict(Outcome.RIGHT, num_tokens=32))
+    prefill = Served(FakeTarget("prefill", sketch(OTHER_KV)), sketch(OTHER_KV))
+    decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))
+    audit = await check(prefill, decode, reference=None if third is None else FakeTarget("third", sketch(third)))
+    assert (audit.finding.served.target.name, audit.finding.source) == (blamed, "computation")
+    assert str(audit.finding).endswith(ending)
 
 
 def double_blocks(original):

@@ -107,6 +107,14 @@ def test_erratic_engine_is_not_tested():
     assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
 
 
+def test_fault_that_depends_on_the_witness_chunks_is_not_taken_for_noise():
+    served, other = (compute(KV, seed) for seed in (0, 3))
+    served[:, 2:] = draw_kv(8, KV.shape[:3])[:, 2:]
+    other[:, 1:] = draw_kv(9, KV.shape[:3])[:, 1:]
+    verdict = judge(split(served), recompute(KV, (1, 2)), [split(served), split(other)])
+    assert (verdict.outcome, verdict.first and verdict.first.block) == (Outcome.WRONG, 2)
+
+
 def test_only_common_pages_count_as_compared():
     sampled = [replace(part, blocks=part.blocks[1::2], values=part.values[1::2]) for part in split(KV)]
     verdict = judge(split(KV), [sampled + split(KV, tensor="state 0")])
