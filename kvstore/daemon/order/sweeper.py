@@ -10,6 +10,8 @@ from kvferry.keys import NO_NAMESPACE, BlockKey
 from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.order.changes import STAMP, ChangeLog, list_heads
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import TierErasure
@@ -133,6 +135,7 @@ class Sweeper:
         changed = self._order.watch()
         followed = None
         positions: dict[ChangeLog, int] = {}
+        left: dict[BlockKey, int] = {}
         while True:
             await wait_for_event(changed, None if self._order.is_empty else 2 * _RETRY_SECONDS)
             await asyncio.sleep(_BATCH_SECONDS)
@@ -143,16 +146,35 @@ class Sweeper:
                 followed = index
                 positions = dict.fromkeys(self._logs, 1)
             started = self._order.clock.stamp()
+            left = await self._remove_from_disk(disk, index, left) if left else {}
             for changes in self._logs:
                 end = changes.end
                 for start in range(max(positions[changes], changes.start), end, _SLICE):
-                    stamps = self._read_changes(changes, start, end)
-                    dead = [head for head, stamp in stamps.items() if (record := index.get(head)) and record.turn < stamp]
-                    await (disk.delete(dead) if dead and disk.index() is index else asyncio.sleep(0))
+                    left |= await self._remove_from_disk(disk, index, self._read_changes(changes, start, end))
                 positions[changes] = end
             store = self._node.store_or_none
             if store is not None and disk.index() is index and disk.is_whole and disk.stored() is not store:
-                self._node.gate.update_disk_gaps(store).applied = started
+                gaps = self._node.gate.update_disk_gaps(store)
+                gaps.applied = max(gaps.applied, min(left.values()) - 1) if left else started
+
+    async def _remove_from_disk(self, disk: DiskTier, index: DiskIndex, stamps: dict[BlockKey, int]) -> dict[BlockKey, int]:
+        """Durably remove the versions below ``stamps``, and return those that stay because they are in use."""
+
+        def has_old_record(head: BlockKey) -> bool:
+            record = index.get(head)
+            return record is not None and record.turn < stamps[head]
+
+        def has_unsynced_removal(head: BlockKey) -> bool:
+            return is_whole and head not in index and disk.may_have(head)
+
+        is_whole = disk.is_whole
+        dead = [head for head in stamps if has_old_record(head) or has_unsynced_removal(head)]
+        if not dead or disk.index() is not index:
+            await asyncio.sleep(0)
+            return {}
+        self._discard_dead(dead)  # The disk keeps the records of whatever is in memory.
+        await disk.delete(dead)
+        return {head: stamps[head] for head in dead if has_old_record(head)}
 
     def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
         """Return the timestamp of each key in a slice of a change log, except for the changes that this pool has made itself."""

@@ -21,6 +21,7 @@ REGRESSION_SEEDS = {
     36575: "the oracle takes the older, shorter value of a holder that was away for a miss",
     37673: "the same after a drain, with the newer value only in a peer's memory",
     100723: "the oracle expects a pod that has lost its last puts to trust another rank's value that has left the log",
+    103454: "a disk counts a put as applied although the replaced value's record has stayed, because it was also in memory",
 }
 
 

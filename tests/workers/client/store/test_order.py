@@ -267,6 +267,26 @@ def test_put_is_synced_if_another_rank_may_have_a_version_that_has_left_the_log(
         assert len(synced) == 1
 
 
+def test_disk_has_not_applied_a_put_while_a_reader_keeps_the_old_record(join, connect):
+    sidecar = join("a")
+    holder = connect(None, sidecar, **SMALL)
+    holder.put_value("key", OLD)
+    wait_until(lambda: count_on_disk(sidecar) == 3)
+    order = sidecar.node.order
+    name = wait_until(lambda: next((pool.open_format for pool in order.pools if pool.open_format), ""))
+    [head] = holder._hash_heads(["key"])
+    hold = holder._store.hold(holder._store.attachment, (head,))
+    assert asyncio.run_coroutine_threadsafe(hold.lease(), holder._jobs.loop).result()
+    connect(None, sidecar, local_rank=1, **SMALL).put_value("key", NEW)
+    stamp = order.puts.find(head)
+    gaps = order.disk_gaps[name]
+    wait_until(lambda: gaps.applied >= stamp - 1)
+    assert gaps.applied < stamp
+    asyncio.run_coroutine_threadsafe(hold.release(), holder._jobs.loop).result()
+    wait_until(lambda: gaps.applied > stamp)
+    assert count_on_disk(sidecar) == 0
+
+
 def test_peer_serves_a_value_that_is_on_a_stalled_disk_and_has_left_the_log(join, connect, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state.Order.find_change", lambda *_: 0)
     here = join("a")
