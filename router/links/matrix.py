@@ -107,6 +107,8 @@ class LinkMatrix:
         key = (probe.peer, probe.path, probe.rail)
         receiver = End(probe.peer, probe.path, probe.peer_rail)
         link = self._from.get(sender, {}).get(key)
+        if probe.bytes_per_second and not (link and link.usual_rate):
+            self._drop_unwired(sender, probe)
         if link and link.receiver != receiver and 0 < _get_line_rate(probe) != self._line_rates.get(link):
             self._remove(link)  # It now leads to a port of another speed.
             link = None
@@ -139,6 +141,17 @@ class LinkMatrix:
             if now - link.probed_at > (max_age_seconds if is_listed else _UNLISTED_SECONDS):
                 self._remove(link)
         self._fleet_rates = self._compute_fleet_rates()
+
+    def _drop_unwired(self, sender: str, probe: Probe) -> None:
+        """Forget the rails of a pair that have never reached the peer, if ``probe`` is the first that has.
+
+        While none works, the sidecar reports them all as faults. From now on, it leaves out those that lead nowhere.
+        """
+        links = [link for link in self.list_from(sender) if link.receiver[:2] == (probe.peer, probe.path)]
+        if probe.path == "rdma" and not any(link.usual_rate for link in links):
+            for link in links:
+                if link.sender.rail != probe.rail and not link.receiver.rail:
+                    self._remove(link)
 
     def _compute_fleet_rates(self) -> dict[_Kind, float]:
         rates = defaultdict(list)

@@ -8,7 +8,7 @@ import pytest
 from kvferry.common.protocol.links import AvoidedRail, PortLoad, Probe, SentTransfer
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.router.links.health import LinkHealth
-from kvferry.router.links.matrix import sample_peers
+from kvferry.router.links.matrix import LinkMatrix, sample_peers
 from kvferry.router.links.polish import End, Scope, attribute
 from kvferry.router.links.series import LinkSeries
 from kvferry.router.links.traffic import TrafficScreen
@@ -223,6 +223,19 @@ def test_a_link_that_was_never_faster_is_eventually_accepted():
         link.add(probe, 60.0 * minute, RATE)
         states.append(link.state)
     assert (states[59], states[-1]) == ("degraded", "healthy")
+
+
+def test_an_isolated_rail_stops_being_a_fault_once_another_reaches_the_peer():
+    matrix = LinkMatrix()
+    for now, rail in enumerate(RAILS * 3):
+        matrix.add("a", Probe("b", "rdma", rail, error="unreachable"), now)
+    assert [link.state for link in matrix] == ["degraded", "degraded"]
+    working = Probe("b", "rdma", RAILS[0], "mlx5_7/1", RATE)
+    matrix.add("a", working, 6)
+    assert [link.sender.rail for link in matrix] == [RAILS[0]]
+    matrix.add("a", Probe("b", "rdma", RAILS[1], error="unreachable"), 7)
+    matrix.add("a", working, 8)
+    assert [link.sender.rail for link in matrix] == list(RAILS), "a failure that is still reported counts"
 
 
 def test_a_partition_is_an_incident_but_a_dead_sidecar_is_not():
