@@ -129,6 +129,8 @@ class Rehearsal:
         sketch = served[-1].sketch
         prompt = self._request.call.body["prompt"]
         streamed = (*prompt, *self._request.list_output())
+        if sketch.tokens == tuple(prompt):  # Without a trail, tokens that have produced no text yet are generated again.
+            raise ProtocolError(f"{self._destination.name} has continued from the prompt alone")
         has_output = len(sketch.tokens) > len(prompt) and sketch.tokens == streamed[: len(sketch.tokens)]
         if not sketch.obstacle and not has_output:
             raise ProtocolError(f"{self._destination.name} has sketched other tokens than those of the stream")

@@ -23,6 +23,7 @@ _NUM_ANSWER_TOKENS = 12
 _NUM_QUESTION_TOKENS = 8
 _MAX_STREAM_TOKENS = 2048  # The source must not finish during the move. The router ends the stream once it has continued.
 _MAX_TEXT_FAILOVERS = 10  # Without a trail, only valid text can continue, which random tokens do not always give.
+_UNSUITABLE_TEXT = ("failover was not possible", "continued from the prompt alone")
 _NO_TRAILS = "it records no trails, without which no request can move; the row for the feature failover says why"
 _MOVED_WITHOUT_KV = "the request moved, but its KV was computed again; the logs of both instances name the cause"
 
@@ -143,7 +144,7 @@ async def _check_interruption(session: Session, check: Check, label: str, pair: 
             interruption=(check.value, destination),
         )
         num_tries_left -= 1
-        if not num_tries_left or "failover was not possible" not in answer.reason:
+        if not num_tries_left or not any(each in answer.reason for each in _UNSUITABLE_TEXT):
             break
     has_moved_kv = was_loaded(answer, destination.name, "hand-off") and answer.origins[0].instance == source
     if answer.outcome == "right" and not session.engines[source].has_trails:

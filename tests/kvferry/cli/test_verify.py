@@ -174,6 +174,7 @@ async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, details
 
 async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_continue():
     reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
+    reasons.append("d has continued from the prompt alone")
 
     async def call(request, response):
         if request.interruption and reasons:
