@@ -181,6 +181,7 @@ async def _read_stored(
     if num_blocks < (RUN_BLOCKS if check is Check.OBJECT else 1):
         return [Row(check.value, label, NOT_TESTED, "the model's context is too short for such a hit")]
     answers: list[pb.AuditPromptResponse] = []
+    prompt: list[int] = []
     for tail in _list_tails(check, instance):
         stored = session.draw_tokens(reader, num_blocks * block + stored_tail)
         written = await session.audit(instance.model, [writer], stored, keeps_sketch=True)
