@@ -37,6 +37,7 @@ from kvferry.types import NodeAddress, Path
 log = logging.getLogger(__name__)
 
 _REVIEW_SECONDS = 2.0
+_UNUSED_SECONDS = 5.0
 _ACTIVE_SECONDS = 120.0
 """How long after its last transfer a link keeps looking for better routes."""
 
@@ -59,6 +60,7 @@ class _Rail:
     source: PortGid
     destination: PortGid | None
     mtu: int
+    used_at: float  # When it connected, or was last seen to have delivered data.
     is_draining: bool = False
     is_outdated: bool = False  # An outdated rail still works, but is to be replaced with a better one.
     is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed or its route is dead.
@@ -185,12 +187,21 @@ class RdmaLink(ReconnectingLink):
             has_changed |= self._routes_version != self._search.version
             self._routes_version = self._search.version
             if now < self._active_until:
+                self._check_unused_rails(self._search)
                 self._search.advance()
         if has_changed:
             self._rank_ports(self._list_ports())
             self._review_rails()
         if has_changed or self._has_suspect:
             self._cut_dead_rails(now)
+
+    def _check_unused_rails(self, search: RouteSearch) -> None:
+        """Have the routes of the rails tested that small transfers pass over, because nothing else would show their failure."""
+        self._count_traffic()
+        latest = max((rail.used_at for rail in self._queues.values()), default=0.0)
+        for rail in self._queues.values():
+            if rail.destination is not None and rail.used_at < latest - _UNUSED_SECONDS:
+                search.request_test(rail.source, rail.destination)
 
     def _cut_dead_rails(self, now: float) -> None:
         """End the rails whose route has been dead for as long as their retransmissions would last.
@@ -259,7 +270,7 @@ class RdmaLink(ReconnectingLink):
         self.peer_port = peer.port if peer else ""
         route = self._target.node, str(port), self.peer_port
         mtu = min(way.mtu, peer.mtu) if peer else way.mtu
-        rail = _Rail(queue, port, route, way, PortGid(str(port), way.gid.raw), peer.key if peer else None, mtu)
+        rail = _Rail(queue, port, route, way, PortGid(str(port), way.gid.raw), peer.key if peer else None, mtu, self._clock.now())
         self._rails.set_limits(port.settings.max_rail_bytes, port.settings.chain_length)
         with self._queues_lock:
             self._queues[self._rails.add_rail(sock, queue.qp, local, mailbox, remote)] = rail
@@ -353,6 +364,7 @@ class RdmaLink(ReconnectingLink):
             seconds = self._rails.busy_seconds() if carried else {}
             for number, nbytes in carried.items():
                 if nbytes:
+                    self._queues[number].used_at = self._clock.now()
                     self._queues[number].suspect_since = math.inf
                 self._uses.sent(self._queues[number].port, nbytes)
                 self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))

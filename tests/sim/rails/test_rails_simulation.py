@@ -26,6 +26,10 @@ def test_rdma_returns_and_nothing_leaks():
     assert counts["failed or aborted"] > 0
 
 
+def test_dead_rail_that_no_transfer_takes_is_replaced():
+    assert "0 of 1 seeds" in simulate("--first=204970", "--seeds=1")
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_planted_bugs_are_found():

@@ -83,3 +83,17 @@ def test_largest_survey_fits_in_its_frames_and_a_larger_or_malformed_one_is_refu
     for bad in (*hello.survey, request), (replace(request, destination=PortGid("a/1", "10.0.0.1")),):
         with pytest.raises(ProtocolError, match="malformed HELLO"):
             send(replace(hello, survey=bad))
+
+
+def test_requested_route_is_tested_alone_and_its_failure_starts_the_search():
+    table = RouteTable()
+    route = ROUTES[0]
+    table.record_rail(*route, 0.0)
+    for now, expected in ((9.0, []), (10.0, [route])):
+        table.request_test(route, now)
+        assert table.plan_survey(ROUTES, now) == expected
+    table.record_trial(route, "", 10.0)
+    assert table.plan_survey(ROUTES, 60.0) == []
+    table.request_test(route, 60.0)
+    table.record_trial(route, "no ACK", 60.0)
+    assert len(table.plan_survey(ROUTES, 61.0)) == MAX_TRIALS

@@ -186,6 +186,12 @@ class RouteSearch:
         self._adapters.request_scan()
         self.relist()
 
+    def request_test(self, source: PortGid, destination: PortGid) -> None:
+        """Have the next survey test a rail's route, unless it has worked lately or the peer has no surveys."""
+        with self._lock:
+            if self.has_surveys:
+                self._table.request_test((source, destination), self._clock.now())
+
     def relist(self) -> None:
         """Ask the peer for its addresses soon, because they may have changed."""
         self._num_changes = -1
@@ -301,7 +307,8 @@ class RouteSearch:
         return self._summary
 
     def _may_have_tests(self, now: float) -> bool:
-        return self._table.is_searching and not (now < self._peer.idle_until and self._peer.idle_state == self._get_state())
+        has_reason = self._table.is_searching or bool(self._table.requested)
+        return has_reason and not (now < self._peer.idle_until and self._peer.idle_state == self._get_state())
 
     def _is_list_due(self, now: float) -> bool:
         is_urgent = self._table.is_searching and not self._has_working_route()

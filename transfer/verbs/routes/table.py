@@ -1,8 +1,8 @@
 """Remembers which routes to a peer sidecar work, and decides which to test next. Pure.
 
-A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. Nothing is tested until a connection
-has failed or the peer's ports have changed. From then on, every port that lacks a working route, on either host, has all its
-routes tested every few seconds, because a switch that recovers sends no event to either.
+A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. Only requested routes are tested
+until a connection has failed or the peer's ports have changed. From then on, every port that lacks a working route, on either
+host, has all its routes tested every few seconds, because a switch that recovers sends no event to either.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ Route = tuple[PortGid, PortGid]
 
 _MIN_RETEST_SECONDS = 0.5
 _MAX_RETEST_SECONDS = 6.0
+_RECHECK_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _LIKELY_SHARE = 1 / 4
 """The part of each survey that goes to the likeliest routes. The rest goes to those that have waited longest."""
@@ -52,11 +53,13 @@ class RouteTable:
     Attributes:
         version: Increases with every outcome.
         is_searching: Whether there has been a reason to test routes.
+        requested: The routes to test soon in any case.
     """
 
     def __init__(self) -> None:
         self.version = 0
         self.is_searching = False
+        self.requested: set[Route] = set()
         self._routes: dict[PortGid, dict[PortGid, Outcome]] = {}
         # Maps each local port and GID to the outcome of its real connection attempts.
         self._attempts: dict[PortGid, Outcome] = {}
@@ -76,10 +79,20 @@ class RouteTable:
 
     def record_trial(self, route: Route, why: str, now: float) -> None:
         """Record the result of a survey. ``why`` is empty if the route works."""
+        if why and route in self.requested and self.get_outcome(*route).is_working:
+            self.start_search(now)
+        self.requested.discard(route)
         if why:
             self._record_failure(*route, why, now)
         else:
             self._record_success(*route, now)
+
+    def request_test(self, route: Route, now: float) -> None:
+        """Have a route tested, unless it has worked lately."""
+        outcome = self.get_outcome(*route)
+        if route not in self.requested and (outcome.num_failures or now >= outcome.tested_at + _RECHECK_SECONDS):
+            self.version += 1
+            self.requested.add(route)
 
     def start_search(self, now: float) -> None:
         """Have routes tested from now on, and the working ones once more."""
@@ -120,8 +133,9 @@ class RouteTable:
 
     def plan_survey(self, routes: Sequence[Route], now: float, max_trials: int = MAX_TRIALS) -> list[Route]:
         """Return the routes to test now. ``routes`` is the result of :func:`list_routes`."""
+        self.requested.intersection_update(routes)
         if not self.is_searching:
-            return []
+            return [route for route in routes if route in self.requested][:max_trials]
         self._prune(routes, now)
         working = [route for route in routes if self.get_outcome(*route).is_working]
         sources = {source for source, _ in working}
@@ -137,7 +151,7 @@ class RouteTable:
                 is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
             else:  # Both ports are in use. The result only gives the peer more choice, such as the port beside its GPU.
                 is_due = source in sources and age >= _FORGET_SECONDS
-            if is_due:
+            if is_due or (source, destination) in self.requested:
                 due.append((source, destination))
         likeliest = set(routes[: int(max_trials * _LIKELY_SHARE)])
 
