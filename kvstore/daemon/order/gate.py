@@ -80,7 +80,6 @@ class Gate:
         self.origin = next(node.order.origins)
         self._named_store: Store | None = None
         self._format_name = ""
-        node.order.pools.append(self)
 
     @property
     def open_format(self) -> str:

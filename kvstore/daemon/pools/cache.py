@@ -68,6 +68,7 @@ class CachePool(BasePool):
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
+        self.order.pools.append(self.gate)  # This comes last, because opening the tiers can fail.
 
     def describe(self) -> NodeInfo:
         # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.

@@ -22,6 +22,7 @@ REGRESSION_SEEDS = {
     37673: "the same after a drain, with the newer value only in a peer's memory",
     100723: "the oracle expects a pod that has lost its last puts to trust another rank's value that has left the log",
     103454: "a disk counts a put as applied although the replaced value's record has stayed, because it was also in memory",
+    105381: "a pool whose disk could not be opened makes the other pools' puts fail",
 }
 
 
