@@ -165,9 +165,9 @@ class Sweeper:
             return record is not None and record.turn < stamps[head]
 
         def has_unsynced_removal(head: BlockKey) -> bool:
-            return is_whole and head not in index and disk.may_have(head)
+            return is_open and head not in index and disk.may_have(head)
 
-        is_whole = disk.is_whole
+        is_open = disk.is_whole and self._node.store_or_none is not None
         dead = [head for head in stamps if has_old_record(head) or has_unsynced_removal(head)]
         if not dead or disk.index() is not index:
             await asyncio.sleep(0)

@@ -23,6 +23,7 @@ REGRESSION_SEEDS = {
     100723: "the oracle expects a pod that has lost its last puts to trust another rank's value that has left the log",
     103454: "a disk counts a put as applied although the replaced value's record has stayed, because it was also in memory",
     105381: "a pool whose disk could not be opened makes the other pools' puts fail",
+    105981: "the disk's sweep raises while its pool is between two formats",
 }
 
 
