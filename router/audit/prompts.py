@@ -27,6 +27,8 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.request.move import Move
 
 _NUM_TOKENS_BEFORE_INTERRUPTION = 6
+# The first token can arrive with the KV, before the destination has run the step in which it starts its sketch.
+_NUM_TOKENS_AFTER_INTERRUPTION = 2
 
 
 class NoTokenIdsError(ProtocolError):
@@ -78,7 +80,7 @@ class Rehearsal:
                     num_earlier = self._count_output()
                     self._redirect(self._prefill)
                     self._run.cut_stream()
-                elif self._run.destination and self._count_output() > num_earlier:
+                elif self._run.destination and self._count_output() >= num_earlier + _NUM_TOKENS_AFTER_INTERRUPTION:
                     break
         return await self._collect(self._prefill)
 
@@ -98,13 +100,16 @@ class Rehearsal:
 
     async def _stream_until_moved(self, prefill: Target) -> Move | None:
         moving: asyncio.Future[Move | None] | None = None
+        num_at_takeover = 0
         async with contextlib.aclosing(self._run.pieces()) as outputs:
             async for _ in outputs:
                 if self._is_due():
                     self._redirect(prefill)
                     moving = self._backend.cluster.spawn(self._backend.mover.move_one(self._run))
                 elif moving and moving.done():
-                    break
+                    num_at_takeover = num_at_takeover or self._count_output()
+                    if self._count_output() > num_at_takeover:  # As in a failover, a second token proves a step.
+                        break
         return await moving if moving else None
 
     def _count_output(self) -> int:

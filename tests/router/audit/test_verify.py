@@ -44,7 +44,9 @@ class ResumingVllm(AuditedVllm):
         return await super().handle(request)
 
     async def _stream(self, request, body):
+        known = set(self.sketches)
         self._complete(body)
+        unfinished = {id_: self.sketches.pop(id_) for id_ in self.sketches.keys() - known}
         response = web.StreamResponse(headers={"content-type": "text/event-stream", ACTION_HEADER: "record"})
         await response.prepare(request)
         with contextlib.suppress(ConnectionError):
@@ -52,6 +54,9 @@ class ResumingVllm(AuditedVllm):
                 is_last = token == body["max_tokens"] - 1
                 if is_last and "user" in body:
                     await self.release.wait()
+                if token > count_earlier(body):  # The first token comes with the KV, before any step.
+                    self.sketches |= unfinished
+                    unfinished = {}
                 record = Record(0, len(body["prompt"]), token + 1, (Output([token]),))
                 choice = {"index": 0, "text": f"{token} ", "finish_reason": "length" if is_last else None}
                 await response.write(b"data: %b\n\n" % msgspec.json.encode({"choices": [choice], FIELD: record}))
