@@ -93,8 +93,8 @@ class LinkSeries:
 
     @property
     def is_dead(self) -> bool:
-        """Whether its recent bad probes have all failed, and no slow transfer has got through beside them."""
-        return not any(each.is_slow and each.has_moved_data for each in self._verdicts)
+        """Whether the bad probes of the current slow period have all failed, and no slow transfer has got through."""
+        return not any(each.is_slow and each.has_moved_data for each in self._verdicts if each.at >= self.slow_since)
 
     @property
     def is_persistent(self) -> bool:
@@ -154,8 +154,9 @@ class LinkSeries:
         if ratio is None:
             return
         self.shared_rate = outcome.shared_rate
-        # A transfer at full speed beside a failed probe is from before the fault.
-        has_moved_data = not probe.error or 0 < transfers.own_rate < threshold * self.expected
+        # The transfers beside the first failed probe, and any at full speed, may be from before the fault.
+        has_slow_transfer = self.is_unsettled and 0 < transfers.own_rate < threshold * self.expected
+        has_moved_data = not probe.error or has_slow_transfer
         verdict = _Verdict(at, max(ratio, _MIN_RATIO), is_slow, outcome.is_severe, outcome.is_doubtful, has_moved_data)
         self._verdicts = [*self._verdicts[1 - _WINDOW :], verdict]
         if is_slow:

@@ -168,6 +168,16 @@ def test_counters_give_the_cause(cause, fields):
     assert 0 < incident.factor < 0.5
 
 
+def test_a_slow_probe_of_an_earlier_period_does_not_make_a_dead_link_a_slow_one():
+    link = LinkSeries(End("a", "rdma", ""), End("b", "rdma", ""), Probe("b", "rdma"))
+    for at, rate in enumerate([RATE] * 3 + [RATE / 10] + [RATE] * 2):
+        link.add(Probe("b", "rdma", bytes_per_second=rate), at, RATE)
+    link.add(Probe("b", "rdma", error="timed out"), 6, RATE)
+    assert link.is_dead
+    link.add(Probe("b", "rdma", bytes_per_second=RATE / 10), 7, RATE)
+    assert not link.is_dead
+
+
 def test_an_incident_says_that_a_port_has_no_counters():
     tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "counters": {"ports_without_counters": 1}}}).tracker
     [incident] = tracker.incidents.open.values()
