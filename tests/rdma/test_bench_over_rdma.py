@@ -13,7 +13,7 @@ COMMAND = [sys.executable, "-m", "kvferry.cli", "bench", "transfer", "--json", "
 
 
 @pytest.mark.timeout(300)
-def test_every_pattern_and_perftest() -> None:
+def test_bench_runs_every_pattern_and_perftest() -> None:
     beside = ["--perftest"] if shutil.which("ib_write_bw") else []
     command = [*COMMAND, "--rounds=1", "--patterns=scattered,contiguous,many,layers", "--compute-ms=1", *beside]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -21,12 +21,12 @@ def passes(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_transports_between_two_hosts_and_handoffs_within_one(hosts: tuple[Host, Host]) -> None:
+def test_transports_conform_between_two_hosts_and_handoffs_within_one(hosts: tuple[Host, Host]) -> None:
     a, b = hosts
     passes(a.start(sys.executable, *SUITE, "-m", "not extended", f"--far-host={b.name}={b.ipv4}", TRANSPORTS, HANDOFFS))
 
 
-def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
+def test_transports_conform_over_ipv6(hosts: tuple[Host, Host]) -> None:
     """The address family affects how rails connect, carry data and fail, but not how batches are checked."""
     a, b = hosts
     selection = "rdma and (with_steps or many_extents or note_arrives or closing_a_link or peer_that_is_lost)"
@@ -35,7 +35,7 @@ def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
 
 @pytest.mark.extended
 @pytest.mark.timeout(900)
-def test_a_cluster_s_tokens_equal_the_undivided_model_s() -> None:
+def test_cluster_tokens_equal_those_of_a_single_model() -> None:
     """Router, daemons and workers with a real model. Its device is that of this network namespace, by loopback."""
     suite = [sys.executable, *SUITE, "tests/system/e2e/test_split_equals_undivided.py"]
     passes(subprocess.Popen(suite, stdout=subprocess.PIPE, text=True))

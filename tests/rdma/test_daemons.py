@@ -22,7 +22,9 @@ from tests.support.daemons import all_free, eventually
 @pytest.mark.parametrize(
     "outage", [0.3, pytest.param(4.0, marks=pytest.mark.extended)], ids=["shorter than the device's patience", "longer"]
 )
-async def test_a_cable_is_pulled_under_a_hand_off_and_put_back(outage: float, tmp_path: Path, hosts: tuple[Host, Host]) -> None:
+async def test_hand_offs_recover_when_a_cable_is_pulled_and_put_back(
+    outage: float, tmp_path: Path, hosts: tuple[Host, Host]
+) -> None:
     """What was under way fails in time, or goes on; then all is as before, without a restart."""
     a, _ = hosts
     async with daemons(tmp_path, hosts) as pair:
@@ -75,7 +77,9 @@ async def test_a_killed_target_fails_the_hand_off_and_leaves_nothing(tmp_path: P
 
 
 @pytest.mark.parametrize("limited", ["p", "d"])
-async def test_a_daemon_that_may_not_lock_its_pool_serves_by_tcp(limited: str, tmp_path: Path, hosts: tuple[Host, Host]) -> None:
+async def test_sidecar_that_cannot_lock_its_pool_falls_back_to_tcp(
+    limited: str, tmp_path: Path, hosts: tuple[Host, Host]
+) -> None:
     async with daemons(tmp_path, hosts, "allow=rdma,tcp", limited) as pair:
         report = await pair.hand_off("r")
         assert report.path is DataPath.TCP
@@ -86,7 +90,7 @@ async def test_a_daemon_that_may_not_lock_its_pool_serves_by_tcp(limited: str, t
         assert "ulimit -l" in said[0]
 
 
-def test_it_refuses_to_start_where_rdma_is_required(tmp_path: Path, hosts: tuple[Host, Host]) -> None:
+def test_sidecar_that_cannot_lock_its_pool_does_not_start_if_rdma_is_required(tmp_path: Path, hosts: tuple[Host, Host]) -> None:
     flags = ("--node=n", f"--socket-dir={tmp_path / 'n'}", "--directory=unix:/nowhere/d.sock", "--path=require=rdma")
     command = (*LIMITED, sys.executable, "-m", "kvferry.cli", "daemon", *flags, f"--pool-bytes={POOL_BYTES}")
     process = hosts[0].start(*command, stderr=subprocess.STDOUT)

@@ -120,7 +120,7 @@ def test_pages_cross_between_two_hosts(
         assert "GB/s" in rows[f"TCP to {peer.ipv4}"]["why"]
 
 
-def test_a_page_that_does_not_cross_is_told_on_both_hosts(hosts: tuple[Host, Host]) -> None:
+def test_failed_page_transfer_is_reported_on_both_hosts(hosts: tuple[Host, Host]) -> None:
     before = [resources(host) for host in hosts]
     (status, rows), (there, theirs) = examine_both(hosts, DOCTOR, ("-c", WRONG_KEY))
     (between,) = (row for what, row in rows.items() if "↔" in what)

@@ -29,7 +29,7 @@ TARGET = [5, 6, 60, 2, 1]
     ],
     ids=["direct from layer-major", "direct from block-major", "refused by the peer", "refused by the NIC"],
 )
-async def test_gpudirect_send(tmp_path, hosts, can_register, peer_flag, fallback, layouts):
+async def test_gpudirect_send_delivers_the_pages(tmp_path, hosts, can_register, peer_flag, fallback, layouts):
     async with directory_server(tmp_path / "directory.sock") as directory, contextlib.AsyncExitStack() as stack:
         daemons = []
         for name, host in zip("pd", hosts, strict=True):

@@ -53,7 +53,7 @@ def test_memory_stays_registered_while_a_peer_has_keys_to_it(target: Target, por
         assert peer.put_at(first["address"], first["key"]) is WorkStatus.REM_ACCESS_ERR
 
 
-def test_no_keys_to_memory_that_was_given_up(target: Target, port: Port) -> None:
+def test_deregistered_memory_gets_no_keys(target: Target, port: Port) -> None:
     grant = target.gate.open(16)
     with RawPeer(target, port) as peer:
         assert target.regions.deregister(0, PATIENCE)
@@ -61,7 +61,7 @@ def test_no_keys_to_memory_that_was_given_up(target: Target, port: Port) -> None
         assert peer.heard()[0] == Status.NOT_REGISTERED
 
 
-def test_who_asks_again_for_the_keys_of_what_had_landed_hears_that(target: Target, port: Port) -> None:
+def test_repeated_key_request_for_a_completed_batch_is_answered_as_landed(target: Target, port: Port) -> None:
     """A rail may break between the last write and its acknowledgement, and another go on."""
     grant = target.gate.open(16)
     with RawPeer(target, port) as peer:
@@ -75,7 +75,7 @@ def test_who_asks_again_for_the_keys_of_what_had_landed_hears_that(target: Targe
     target.gate.adopt(grant)
 
 
-def test_nobody_writes_to_another_s_mailbox(target: Target, port: Port) -> None:
+def test_peer_cannot_write_to_the_mailbox_of_another(target: Target, port: Port) -> None:
     with RawPeer(target, port) as honest, RawPeer(target, port) as hostile:
         address, key, _ = honest.rail.mailbox
         assert hostile.put_at(address, key) is WorkStatus.REM_ACCESS_ERR
@@ -103,7 +103,7 @@ def write_while_allowed(peer: RawPeer, address: int, key: int) -> WorkStatus:
     return end
 
 
-def test_nothing_lands_once_a_grant_was_taken_back(target: Target, port: Port) -> None:
+def test_no_write_lands_after_a_grant_is_revoked(target: Target, port: Port) -> None:
     for _ in range(8):
         grant = target.gate.open(16)
         with RawPeer(target, port) as peer, ThreadPoolExecutor() as threads:
@@ -146,7 +146,7 @@ def has_many(numbers: Iterator[int]) -> bool:
     return next(numbers) > 2000
 
 
-def test_many_threads_use_a_link_while_it_gets_a_rail_loses_it_and_ends(target: Target, port: Port) -> None:
+def test_link_is_thread_safe_while_a_rail_is_added_and_lost_and_while_it_ends(target: Target, port: Port) -> None:
     for _ in range(4):
         grants = [target.gate.open(16) for _ in range(4)]
         with RawPeer(target, port) as peer, RawPeer(target, port, peer) as beside, ThreadPoolExecutor() as threads:

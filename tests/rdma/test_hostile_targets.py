@@ -96,22 +96,20 @@ FAR = 2**64 - 1
     ],
     ids=["none", "out of order", "huge, and all the same"],
 )
-def test_keys_that_lead_nowhere_fail_the_batch(
-    target: FalseTarget, ranges: list[tuple[int, int, int, int, int]], status: Status
-) -> None:
+def test_invalid_keys_fail_the_batch(target: FalseTarget, ranges: list[tuple[int, int, int, int, int]], status: Status) -> None:
     target.submit(5)
     target.say(SCOPE, target.asked(), *ranges)
     assert target.ended() is status
 
 
-def test_a_target_that_never_answers_costs_a_batch_its_deadline(target: FalseTarget) -> None:
+def test_batch_fails_at_its_deadline_if_the_target_never_responds(target: FalseTarget) -> None:
     target.submit(5, 0.1)
     target.sock.sendall(ANSWER.pack(MAGIC, SCOPE, 0, 0, 5, 1, 0, 32))  # and not its body
     assert target.ended() is Status.DEADLINE
     assert target.link.rails == 1
 
 
-def test_keys_are_asked_for_once_though_a_batch_was_given_up_before_they_came(target: FalseTarget) -> None:
+def test_keys_are_requested_once_although_a_batch_was_aborted_before_they_arrived(target: FalseTarget) -> None:
     """Asking twice would cost the link."""
     for _ in range(2):
         target.submit(5)
@@ -123,7 +121,7 @@ def test_keys_are_asked_for_once_though_a_batch_was_given_up_before_they_came(ta
         target.sock.recv(1, socket.MSG_DONTWAIT)
 
 
-def test_what_had_landed_before_a_rail_broke_is_done_and_the_rest_asks_for_itself(target: FalseTarget) -> None:
+def test_batch_that_landed_before_a_rail_broke_completes_and_the_next_requests_its_own_keys(target: FalseTarget) -> None:
     target.submit(5)
     target.submit(5, batch=6)
     target.say(LANDED, target.asked())
@@ -134,7 +132,7 @@ def test_what_had_landed_before_a_rail_broke_is_done_and_the_rest_asks_for_itsel
 
 
 @pytest.mark.parametrize("kind", [ACK, SCOPE, LANDED, 99])
-def test_an_answer_to_nothing_costs_the_rail(target: FalseTarget, kind: int) -> None:
+def test_unsolicited_response_closes_the_rail(target: FalseTarget, kind: int) -> None:
     target.say(CLOSED, 5)  # harmless: it may have crossed a question
     target.link.poll(0.0)
     assert target.link.rails == 1
@@ -143,14 +141,14 @@ def test_an_answer_to_nothing_costs_the_rail(target: FalseTarget, kind: int) -> 
     assert target.link.rails == 0
 
 
-def test_more_keys_than_a_window_has_cost_the_rail(target: FalseTarget) -> None:
+def test_more_keys_than_a_window_allows_close_the_rail(target: FalseTarget) -> None:
     target.submit(5)
     target.say(SCOPE, target.asked(), *[(0, 1, 0, 0, 0)] * 2049)
     target.link.poll(1.0)
     assert target.link.rails == 0
 
 
-def test_a_target_that_never_closes_a_window_costs_the_rail_in_the_end(target: FalseTarget) -> None:
+def test_rail_is_eventually_closed_if_the_target_never_closes_a_window(target: FalseTarget) -> None:
     for window in range(1, 4097):
         target.submit(window)
         target.say(SCOPE, target.asked())

@@ -89,7 +89,7 @@ def test_a_window_has_bounds(port: Port, adapter: Adapter, pair: tuple[Queue, Qu
         ("RDMA_READ", False, WorkStatus.REM_ACCESS_ERR),
     ],
 )
-def test_the_key_of_memory_itself_lets_peers_read_at_most(
+def test_region_key_grants_at_most_read_access(
     verb: str, readable: bool, end: WorkStatus, adapter: Adapter, pair: tuple[Queue, Queue]
 ) -> None:
     pages = np.zeros((2, PAGE), np.uint8)
@@ -100,7 +100,7 @@ def test_the_key_of_memory_itself_lets_peers_read_at_most(
     assert (pages[1] == 7).all()
 
 
-def test_a_thousand_connections_leave_nothing(port: Port, gid: Gid) -> None:
+def test_a_thousand_connections_leak_nothing(port: Port, gid: Gid) -> None:
     adapter = Adapter(port)
     opened = resources()
     for _ in range(500):  # pairs of them
@@ -129,7 +129,7 @@ def test_a_closed_adapter_closes_what_was_left_open(port: Port, gid: Gid) -> Non
         closed_again.close()
 
 
-def test_a_device_that_takes_less_inline(adapter: Adapter, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inline_size_is_reduced_to_what_the_device_allows(adapter: Adapter, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "INLINE_BYTES", 1 << 20)
     with contextlib.closing(Queue(adapter, 16, 16)) as queue:
         assert queue.capacity.inline < 1 << 20
@@ -149,7 +149,7 @@ def test_a_depth_that_the_device_refuses_is_reduced(adapter: Adapter, gid: Gid, 
     assert (adapter.max_sends, resources()) == (3000, before)
 
 
-def test_memory_that_is_not_mapped(adapter: Adapter) -> None:
+def test_registering_unmapped_memory_fails_and_leaks_nothing(adapter: Adapter) -> None:
     before = resources()
     with pytest.raises(KvferryError, match="not mapped"):
         adapter.register(PAGE, PAGE, readable=False)

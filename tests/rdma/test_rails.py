@@ -45,7 +45,7 @@ async def are_up(daemon: Control, *ports: bool) -> None:
     await eventually(so, f"rails on the ports {ports}", SECONDS)
 
 
-async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: Path) -> None:
+async def test_hand_off_continues_on_the_other_port_and_later_on_both(tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):
         async with large_daemons(tmp_path, hosts) as pair:
             await pair.hand_off("before", tokens=TOKENS)
@@ -80,7 +80,7 @@ async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: 
 
 @pytest.mark.extended  # tests/sim/rails covers it
 @pytest.mark.parametrize("is_cut", [True, False], ids=["cut", "packets are lost"])
-async def test_a_port_that_leads_nowhere_is_done_without(is_cut: bool, tmp_path: Path) -> None:
+async def test_port_without_a_route_is_not_used(is_cut: bool, tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):
         async with daemons(tmp_path, hosts) as pair:
             if is_cut:

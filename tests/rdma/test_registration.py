@@ -72,7 +72,7 @@ def test_a_call_that_holds_the_gil_is_noticed():
 
 
 @pytest.mark.parametrize("closed", ["region", "adapter"])
-def test_other_threads_run_meanwhile(port, memory, closed):
+def test_other_threads_run_during_a_registration(port, memory, closed):
     def register_and_close():
         with contextlib.closing(Adapter(port)) as adapter:
             regions = []

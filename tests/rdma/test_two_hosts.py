@@ -54,7 +54,7 @@ def connect(one: End, other: End) -> None:
 
 
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])
-def test_each_writes_to_the_other(family: str, hosts: tuple[Host, Host], start: Start) -> None:
+def test_two_hosts_write_to_each_other(family: str, hosts: tuple[Host, Host], start: Start) -> None:
     a, b = hosts
     one = start(a, getattr(b, family))
     other = start(b, getattr(a, family))
@@ -82,7 +82,7 @@ def test_a_killed_peer_is_noticed_and_leaves_nothing(hosts: tuple[Host, Host], s
     assert resources(b) == before
 
 
-def test_a_peer_without_a_way_to_it(hosts: tuple[Host, Host], start: Start) -> None:
+def test_peer_without_a_route_is_a_configuration_error(hosts: tuple[Host, Host], start: Start) -> None:
     a, b = hosts
     one = start(a, b.ipv4)
     address = one.told()

@@ -134,7 +134,7 @@ def test_tokens_equal_a_single_server_and_the_path_is_nixl(direct, source):
     assert count_sent_bytes(prefill) - sent == count_nixl_bytes(prefill) - by_nixl
 
 
-def test_prompt_that_decode_has_cached_completely(direct):
+def test_prompt_that_decode_has_fully_cached_gives_the_same_tokens(direct):
     pair = Pair(direct.prefill, direct.decode)
     assert read_tokens(pair.generate(PROMPTS[0])) == direct.expected[0]
     assert read_tokens(pair.generate(PROMPTS[-2])) == direct.prefix

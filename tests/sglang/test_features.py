@@ -23,7 +23,7 @@ def test_default_fleet_lacks_only_the_audit_key_that_its_schedulers_report(fleet
     assert "its transfer backend is not kvferry" in fleet.single.get("/v1/kvferry/features").text
 
 
-def test_rust_server(fleet, servers):
+def test_rust_server_reports_that_failover_is_off(fleet, servers):
     rust = servers.start_instance("rust", "decode", SGLANG_RUST_SERVER="1").wait()
     router = servers.start_router("by-url", "--engine=sglang", f"--prefill={fleet.prefill.url}", f"--decode={rust.url}").wait()
     failover = read_features(router)[rust.url]["failover"]

@@ -44,7 +44,7 @@ def test_tp1_to_tp2_sends_only_what_decode_has_not_cached(fleet, servers):
 
 
 @pytest.mark.healthy_fleet
-def test_dp_attention_on_both_sides(servers):
+def test_dp_attention_on_both_sides_gives_the_same_tokens(servers):
     flags = ("--attn-dp-size=2",)
     options = {"tp_size": 2}
     servers.model = tiny_qwen3(servers.directory / "qwen3")

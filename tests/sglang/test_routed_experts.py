@@ -87,7 +87,7 @@ def test_store_hit_ends_where_the_requested_rows_begin(moe):
 
 
 @pytest.mark.parametrize("tp_size", [1, 2])
-def test_store_hit_on_a_server_without_handoffs(moe, servers, tp_size):
+def test_routed_experts_are_right_after_a_store_hit_without_handoffs(moe, servers, tp_size):
     sidecar = servers.start_sidecar(f"tp{tp_size}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
     flags = f"--model-path={moe.servers.model}", *moe.flags, "--chunked-prefill-size=128"
     flags += build_hicache_arguments(sidecar.socket_dir)
@@ -132,7 +132,7 @@ def test_rows_survive_retractions_for_lack_of_memory(moe):
 
 
 @pytest.mark.sglang_ci
-def test_rows_of_a_conversation_that_both_instances_cache(moe):
+def test_routed_experts_are_right_when_both_instances_cache_the_conversation(moe):
     prompt = draw_prompt("conversation", 50)
     for turn in range(3):
         body = moe.router.generate(prompt, 20, **EXPERTS).json()

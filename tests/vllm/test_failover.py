@@ -93,14 +93,14 @@ async def disturb(fleet, path, num_events, fault, **options):
 
 
 @pytest.mark.parametrize("number", range(10))
-async def test_decode_is_killed_at_a_random_point(fleet, run_seed, number):
+async def test_stream_survives_a_decode_kill_at_a_random_point(fleet, run_seed, number):
     num_events = random.Random(run_seed).sample(range(1, 80), 10)[number]
     await disturb(fleet, (TEXT, CHAT)[number % 2], num_events, lambda pid: os.killpg(pid, signal.SIGKILL))
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["crashes", "hangs"])
 @pytest.mark.healthy_fleet
-async def test_engine_core_fails_behind_a_live_api_server(fleet, number):
+async def test_stream_survives_an_engine_core_failure_behind_a_live_api_server(fleet, number):
     def fault(pid):
         [core] = [each for each in children(pid) if "EngineCore" in str(command_line(each))]
         os.kill(core, number)
@@ -118,7 +118,7 @@ async def test_engine_core_fails_behind_a_live_api_server(fleet, number):
         (CHAT, {"max_tokens": 14, "stop": slice(2, 5), "min_tokens": 12, "return_token_ids": True}),
     ],
 )
-async def test_connection_is_cut_twice_at_every_event(fleet, path, fields):
+async def test_stream_survives_two_connection_cuts_at_every_event(fleet, path, fields):
     body = {**GREEDY, **PROMPTS[path], **fields, "stop": None}
     cutter = Cutter(fleet.decode[1])
     if "stop" in fields:

@@ -45,16 +45,16 @@ def compare(python, environment, engine, models, *flags):
     return findings
 
 
-def test_default_model():
+def test_fastokens_differs_only_as_documented_on_the_default_model():
     assert compare(preload_vllm(VLLM_PYTHON), ENVIRONMENT, "vllm", [SMOLLM], "--texts=40") == {SMOLLM: FINDINGS[SMOLLM]}
 
 
-def test_all_models_on_vllm():
+def test_fastokens_differs_only_as_documented_on_all_models_with_vllm():
     assert compare(preload_vllm(VLLM_PYTHON), ENVIRONMENT, "vllm", FINDINGS) == FINDINGS | {GRANITE: ["decoded text"]}
 
 
 @pytest.mark.skipif(not SGLANG_PYTHON, reason="needs SGLang: run make setup-sglang")
-def test_all_models_on_sglang():
+def test_fastokens_differs_only_as_documented_on_all_models_with_sglang():
     findings = compare(SGLANG_PYTHON, CPU_ENVIRONMENT, "sglang", FINDINGS, "--seed=1", "--texts=200")
     assert {"IDs of digits", "IDs of control characters"} <= set(findings[SMOLLM])
     assert findings == FINDINGS | {SMOLLM: findings[SMOLLM]}

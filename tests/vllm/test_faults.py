@@ -37,7 +37,7 @@ async def test_cache_is_staged_if_vllm_would_reuse_blocks_too_early(tmp_path: Pa
 
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_engines_that_do_not_fit_and_a_daemon_that_comes_late(tmp_path: Path) -> None:
+async def test_mismatched_engines_recompute_and_a_late_sidecar_is_attached(tmp_path: Path) -> None:
     draw = random.Random(1)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(length)] for length in (40, 200, 500)]
     right, wrong = (tiny_llama(tmp_path / f"model-{seed}", seed, head_dim=32) for seed in range(2))

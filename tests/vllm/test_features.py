@@ -34,7 +34,7 @@ async def wait_for_faults(router, features, reason=""):
     await eventually(are_shown, f"the router shows {features}", 90)
 
 
-async def test_rust_frontend(model, tmp_path, monkeypatch):
+async def test_rust_frontend_serves_and_reports_that_failover_is_off(model, tmp_path, monkeypatch):
     if not any(Path(PYTHON).parents[1].glob("lib/*/site-packages/vllm/vllm-rs")):
         pytest.skip("this wheel of vLLM has no Rust frontend")
     monkeypatch.setenv("VLLM_USE_RUST_FRONTEND", "1")

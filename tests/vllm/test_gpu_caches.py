@@ -153,7 +153,7 @@ def find_router_mismatch(*engines):
 
 
 @pytest.mark.parametrize(("case", "pools"), list(list_cases()))
-async def test_bytes_are_equal(allocated, tmp_path_factory, caplog, monkeypatch, case, pools):
+async def test_handed_off_bytes_are_equal(allocated, tmp_path_factory, caplog, monkeypatch, case, pools):
     if not allocated.keys() >= set(COMPATIBLE[case]):
         pytest.skip("this vLLM allocates the cache differently")
     prefill, decode = (allocated[config] for config in COMPATIBLE[case])

@@ -63,7 +63,7 @@ async def fleet(tmp_path, monkeypatch):
 
 
 @pytest.mark.healthy_fleet
-async def test_pair_local_prefill_fetch_and_recompute(fleet):
+async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(fleet):
     checkpoint, cluster, prefill, decode = fleet
     router = Server(cluster.http)
     scheduler = cluster.router.cluster.scheduler

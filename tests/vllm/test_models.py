@@ -51,7 +51,7 @@ async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_mod
     ],
 )
 @pytest.mark.healthy_fleet
-async def test_staging_on_the_emulated_device(deployment, tmp_path, make_model, prefill_flags, decode_flags):
+async def test_staging_on_the_emulated_device_hands_off_both_ways(deployment, tmp_path, make_model, prefill_flags, decode_flags):
     deployment.connector = AS_ON_GPU
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
@@ -103,7 +103,7 @@ async def test_pooling_over_all_tokens_reads_no_stored_kv(deployment, tmp_path, 
 
 
 @pytest.mark.healthy_fleet
-async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment, tmp_path):
+async def test_pipeline_stages_and_tensor_parallel_ranks_hand_off_between_two_nodes(deployment, tmp_path):
     model = llama(tmp_path)
     nodes = f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
     await deployment.start("follower", model, f"{nodes} --node-rank=1 --headless")
@@ -117,7 +117,7 @@ async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment
 
 
 @pytest.mark.healthy_fleet
-async def test_every_pair_of_data_parallel_ranks_with_expert_parallelism(deployment, tmp_path):
+async def test_every_pair_of_data_parallel_ranks_hands_off_with_expert_parallelism(deployment, tmp_path):
     model = tiny_moe(tmp_path)
     flags = "-dp 2 --enable-expert-parallel"
     prefill, decode = await deployment.start_pair(model, flags, flags)

@@ -51,14 +51,14 @@ async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_pages_cross_while_the_prompt_is_computed(engines: Pair) -> None:
+async def test_pages_are_transferred_during_prefill(engines: Pair) -> None:
     known, *asked = prompts(21, seed=6)
     split, single = await engines.early_and_single(known, asked)
     assert [answer.tokens for answer in split] == [answer.tokens for answer in single]
     assert all(handoff.error is None for handoff in await newest_handoffs(engines, len(asked)))
 
 
-async def test_both_engines_compute_a_prompt(engines: Pair) -> None:
+async def test_split_prefill_shares_a_prompt_between_both_engines(engines: Pair) -> None:
     """The decode engine its end: while the beginning comes where it is idle, and otherwise after that."""
     await skip_unless_prompts_are_split(engines)
     draw = random.Random(12)
@@ -115,7 +115,7 @@ async def test_split_prefill_recomputes_a_stalled_prefix(client: str, engines: P
     await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
 
-async def test_only_what_is_missing_crosses(engines: Pair) -> None:
+async def test_only_uncached_blocks_are_transferred(engines: Pair) -> None:
     engines.decode.forget()
     beginning = [*range(200)]
     whole = [*beginning, *range(100)]
@@ -126,7 +126,7 @@ async def test_only_what_is_missing_crosses(engines: Pair) -> None:
     assert first.report.bytes / 7 == last.report.bytes / 4, "7 blocks of 32 tokens, then 10 without the 6 full ones of these"
 
 
-async def test_a_prompt_that_does_not_come_is_computed(engines: Pair) -> None:
+async def test_prompt_whose_kv_never_arrives_is_recomputed(engines: Pair) -> None:
     """The source has never heard of it, is not there, or is not named."""
     [tokens] = prompts(1, seed=3)
     single = await engines.prefill.ask(tokens, 12)
@@ -139,7 +139,7 @@ async def test_a_prompt_that_does_not_come_is_computed(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_a_prompt_of_other_tokens_is_computed(engines: Pair) -> None:
+async def test_prompt_with_different_tokens_is_recomputed(engines: Pair) -> None:
     """Each engine makes tokens of the same messages, and one's chat template may write another date."""
     tokens = [*range(40)]
     other = tokens[::-1]
@@ -150,7 +150,7 @@ async def test_a_prompt_of_other_tokens_is_computed(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_a_request_that_goes_on_is_not_handed_over(engines: Pair) -> None:
+async def test_request_for_several_tokens_is_not_handed_off(engines: Pair) -> None:
     [tokens] = prompts(1, seed=10)
     assert (await engines.prefill.ask(tokens, 2, {"do_remote_decode": True})).params is None
 
@@ -173,7 +173,7 @@ async def test_aborted_requests_leave_nothing_behind(engines: Pair) -> None:
     assert (await engines.ask(tokens, 12)).tokens == (await engines.prefill.ask(tokens, 12)).tokens
 
 
-async def test_a_killed_prefill_engine_costs_no_answer(engines: Pair) -> None:
+async def test_killed_prefill_engine_loses_no_response(engines: Pair) -> None:
     """While its prompts are crossing; and the one that starts again beside the same daemon serves as before."""
     asked = prompts(12, seed=7)
     single = await asyncio.gather(*(engines.prefill.ask(tokens, 12) for tokens in asked))
@@ -202,7 +202,7 @@ async def test_a_killed_decode_engine_leaves_nothing_behind(engines: Pair) -> No
     await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
 
-async def test_a_stopped_daemon_changes_nothing_when_it_wakes(engines: Pair) -> None:
+async def test_frozen_sidecar_corrupts_nothing_when_it_resumes(engines: Pair) -> None:
     """It then finds pages of prompts that the engine has given up, and whose blocks have other content."""
     if engines.as_on_gpu:
         pytest.skip("a sidecar cannot write to device memory")

@@ -84,7 +84,7 @@ async def test_each_rank_finds_its_part_in_its_store(engines: tuple[Pair, dict[s
     assert [await found(rank) - earlier for rank, earlier in enumerate(before)] == [blocks] * RANKS
 
 
-async def test_weight_update_with_host_staging_and_async_scheduling(engines, tmp_path):
+async def test_weight_update_works_with_host_staging_and_async_scheduling(engines, tmp_path):
     pair, daemons = engines
     asked = make_prompts("update")
     original = Path((await daemons["store-0"].status()).info.worker.model_dir)
@@ -100,7 +100,7 @@ async def test_weight_update_with_host_staging_and_async_scheduling(engines, tmp
         assert [handoff.error for handoff in handoffs if handoff.report.request not in before] == [None] * len(asked)
 
 
-async def test_one_rank_and_two_hand_over_to_each_other(tmp_path: Path) -> None:
+async def test_tp1_and_tp2_hand_off_to_each_other(tmp_path: Path) -> None:
     """Either computes what the other answers; the single one has all heads, and the two half of them each."""
     if not PYTHON:
         pytest.skip("needs vLLM: run make test-vllm")

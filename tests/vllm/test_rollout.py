@@ -283,7 +283,7 @@ async def check_answers(agent, old, new):
 
 
 @pytest.mark.healthy_fleet
-async def test_rollout_to_other_weights(fleet):
+async def test_rollout_to_other_weights_moves_requests_only_between_old_instances(fleet):
     effects = await roll_out(fleet, replace(fleet.release, weights=1 - fleet.release.weights))
     assert effects["received by new"] == 0, effects
     assert effects["moved"] >= 1, "the drain has met running requests, and the other old instance has taken them"

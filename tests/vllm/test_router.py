@@ -101,7 +101,7 @@ async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Pat
 
 
 @pytest.mark.healthy_fleet
-async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
+async def test_split_prefill_shares_long_prompts_between_both_servers(tmp_path: Path) -> None:
     """Once the router has seen that they take long, which needs a model that does."""
     draw = random.Random(2)
     prompts = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(8)]
@@ -140,7 +140,7 @@ async def keeps_a_prompt(http: httpx.AsyncClient, link: str) -> bool:
     return bool(nodes["prefill-0.store0"]["pool"]["cached"])
 
 
-async def test_up_starts_all_of_it_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_up_starts_a_vllm_cluster_and_leaves_nothing(tmp_path: Path) -> None:
     """Not the engine of a server that was killed either; without it the other one answers alone."""
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     sizes = ("--pool-bytes=64MiB", "--store-bytes=64MiB", "--vllm-args=--enforce-eager")

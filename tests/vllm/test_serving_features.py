@@ -86,7 +86,7 @@ async def check_next_turn_hits_the_response(pair, directory):
 
 
 @pytest.mark.healthy_fleet
-async def test_stored_responses_and_lease_renewal(tmp_path):
+async def test_stored_responses_work_and_leases_are_renewed(tmp_path):
     async with start_pair(tmp_path, lambda daemon, _: kvferry_of(daemon, keep_seconds=LEASE_SECONDS)) as (pair, directory):
         await check_next_turn_hits_the_response(pair, directory)
 
@@ -110,7 +110,7 @@ async def test_stored_responses_and_lease_renewal(tmp_path):
 
 
 @pytest.mark.healthy_fleet
-async def test_store_beside_nixl_in_either_order(tmp_path, monkeypatch):
+async def test_store_works_beside_nixl_in_either_order(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     documented = re.search(r'(?s)```json\n(\{"kv_connector": "MultiConnector".*?)```', (ROOT / "docs/start/vllm.md").read_text())[
         1

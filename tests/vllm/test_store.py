@@ -74,7 +74,7 @@ def prompt(tokens: int, seed: int) -> list[int]:
     return [draw.randrange(VOCAB_SIZE) for _ in range(tokens)]
 
 
-async def test_a_prefix_is_found_that_only_the_other_one_has_computed(engines: tuple[Stored, Stored]) -> None:
+async def test_engine_hits_a_prefix_that_only_its_peer_has_computed(engines: tuple[Stored, Stored]) -> None:
     first, second = engines
     asked = [prompt(tokens, seed) for seed, tokens in enumerate((31, 32, 33, 500, 640, 900))]
     answers = [(await first.engine.ask(tokens, 12)).tokens for tokens in asked]
@@ -86,7 +86,7 @@ async def test_a_prefix_is_found_that_only_the_other_one_has_computed(engines: t
         await eventually(lambda one=one: all_free(one.store), "free")  # type: ignore[misc]
 
 
-async def test_an_engine_that_starts_again_finds_what_it_had(engines: tuple[Stored, Stored]) -> None:
+async def test_restarted_engine_hits_its_stored_blocks(engines: tuple[Stored, Stored]) -> None:
     first, _ = engines
     tokens = prompt(800, seed=10)
     answer = (await first.engine.ask(tokens, 12)).tokens
@@ -152,7 +152,7 @@ async def listening(to: Stored) -> AsyncIterator[Listener]:
 
 
 @pytest.mark.parametrize("salt", ["", "a tenant"])
-async def test_who_listens_to_vllm_hears_what_is_stored(engines: tuple[Stored, Stored], salt: str) -> None:
+async def test_kv_events_report_stored_blocks(engines: tuple[Stored, Stored], salt: str) -> None:
     first, second = engines
     tokens = prompt(5 * BLOCK + 7, seed=30 + len(salt))
     async with listening(first) as here, listening(second) as there:
@@ -181,7 +181,7 @@ async def test_who_listens_to_vllm_hears_what_is_stored(engines: tuple[Stored, S
         await eventually(is_gone, "gone")
 
 
-async def test_it_takes_less_time(engines: tuple[Stored, Stored]) -> None:
+async def test_store_hit_is_faster_than_recomputing(engines: tuple[Stored, Stored]) -> None:
     """Medians of prompts that differ; each is computed once, then found."""
     first, _ = engines
     computed = []

@@ -57,7 +57,7 @@ async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
     assert all(handoff.error is None for handoff in crossed)
 
 
-async def test_a_prompt_is_kept_until_it_is_asked_for(engines: Pair) -> None:
+async def test_prompt_is_kept_until_it_is_fetched(engines: Pair) -> None:
     """When it is computed, vLLM gives up what the next token does not attend to, and the last one needs a block of that."""
     draw = random.Random(4)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(128)] for _ in range(8)]
@@ -73,7 +73,7 @@ async def test_a_prompt_is_kept_until_it_is_asked_for(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_prompts_that_do_not_come_are_computed_one_after_the_other(engines: Pair) -> None:
+async def test_prompts_whose_kv_never_arrives_are_recomputed_in_sequence(engines: Pair) -> None:
     """Each takes more blocks then than it was to come to, and others wait with theirs."""
     draw = random.Random(5)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(12)]
@@ -85,7 +85,7 @@ async def test_prompts_that_do_not_come_are_computed_one_after_the_other(engines
     await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
 
-async def test_pages_cross_while_the_prompt_is_computed(engines: Pair) -> None:
+async def test_pages_are_transferred_during_prefill(engines: Pair) -> None:
     draw = random.Random(2)
     known, *asked = [[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(2, 900))] for _ in range(21)]
     split, single = await engines.early_and_single(known, asked)
@@ -93,7 +93,7 @@ async def test_pages_cross_while_the_prompt_is_computed(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_only_what_is_missing_crosses(engines: Pair) -> None:
+async def test_only_uncached_blocks_are_transferred(engines: Pair) -> None:
     draw = random.Random(3)
     whole = [draw.randrange(VOCAB_SIZE) for _ in range(500)]
     engines.decode.forget()

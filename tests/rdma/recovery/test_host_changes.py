@@ -16,7 +16,7 @@ from tests.support.daemons import all_free, eventually
 
 
 @pytest.mark.extended
-async def test_address_returns_at_another_gid_index(network, tmp_path):
+async def test_rdma_recovers_when_an_address_returns_at_another_gid_index(network, tmp_path):
     rail = network.add_rail()
     port = rail[1]
     async with start_sidecars(tmp_path) as sidecars:
@@ -32,7 +32,7 @@ async def test_address_returns_at_another_gid_index(network, tmp_path):
 
 
 @pytest.mark.extended
-async def test_address_changes(network, tmp_path):
+async def test_rdma_recovers_when_an_address_changes(network, tmp_path):
     rail = network.add_rail()
     async with start_sidecars(tmp_path) as sidecars:
         await sidecars.expect_rdma(rail)
@@ -42,7 +42,7 @@ async def test_address_changes(network, tmp_path):
 
 
 @pytest.mark.extended
-async def test_both_mtus_are_lowered(network, tmp_path):
+async def test_rdma_recovers_when_both_mtus_are_lowered(network, tmp_path):
     rail = network.add_rail()
     async with start_sidecars(tmp_path) as sidecars:
         await sidecars.expect_rdma(rail)
@@ -69,7 +69,7 @@ async def test_idle_rails_end_when_their_only_cable_is_pulled(network, tmp_path)
 
 
 @pytest.mark.extended
-async def test_carrier_arrives_after_the_start(network, tmp_path):
+async def test_rdma_is_used_when_the_carrier_arrives_after_the_start(network, tmp_path):
     rail = network.add_rail()
     rail[1].set_link("down")
     async with start_sidecars(tmp_path) as sidecars:
@@ -94,7 +94,7 @@ async def test_sidecars_that_require_rdma_wait_for_a_carrier_and_a_device(networ
 
 
 @pytest.mark.extended
-async def test_devices_appear_after_the_start(network, tmp_path):
+async def test_rdma_is_used_when_devices_appear_after_the_start(network, tmp_path):
     async with start_sidecars(tmp_path, num_rails=2) as sidecars:
         await sidecars.send_once()
         for _ in range(2):
@@ -103,7 +103,7 @@ async def test_devices_appear_after_the_start(network, tmp_path):
 
 
 @pytest.mark.parametrize("host", [0, pytest.param(1, marks=pytest.mark.extended)], ids=["pyverbs", "ctypes"])
-async def test_device_is_deleted_and_created_again(network, tmp_path, host):
+async def test_rdma_recovers_when_a_device_is_deleted_and_created_again(network, tmp_path, host):
     rail = network.add_rail()
     async with start_sidecars(tmp_path) as sidecars:
         await sidecars.expect_rdma(rail)
@@ -128,7 +128,7 @@ async def test_devices_are_renamed_and_new_ones_take_their_names(network, tmp_pa
 
 
 @pytest.mark.extended
-async def test_one_of_two_devices_is_deleted_and_returns(network, tmp_path):
+async def test_rdma_recovers_when_one_of_two_devices_is_deleted_and_returns(network, tmp_path):
     rails = [network.add_rail() for _ in range(2)]
     async with start_sidecars(tmp_path, num_rails=2) as sidecars:
         await sidecars.expect_rdma(*rails)
