@@ -246,6 +246,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.transfer.native.twin.served_shm": "kvferry.transfer.native.fallback.target_shm",
     "kvferry.transfer.native.twin.served_tcp": "kvferry.transfer.native.fallback.target_tcp",
     # kvferry.workers
+    "kvferry.workers.handoff.fallback": "kvferry._released.rpc_link",
     "kvferry.workers.attachment": "kvferry.workers.session.attachment",
     "kvferry.workers.block_source": "kvferry.workers.reference.engine",
     "kvferry.workers.client.aliasing": "kvferry.workers.client.memory.aliasing",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvferry.control import OpenRank
 from kvferry.errors import PeerUnavailableError
@@ -18,13 +18,15 @@ from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.direct.receiver import DirectReceiver
-from kvferry.workers.handoff.fallback import LocalLink
 from kvferry.workers.handoff.link import Link, Outbox, SidecarLink
 from kvferry.workers.handoff.memory import Memory
 from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
+
+if TYPE_CHECKING:
+    from kvferry._released.rpc_link import LocalLink
 
 __all__ = ["HandoffEngine"]
 
@@ -86,6 +88,8 @@ class HandoffEngine:
                 self._local = None
                 return link
             log.warning("hand-offs are slower because the sidecar takes no offers; upgrade it to this release")
+        from kvferry._released.rpc_link import LocalLink
+
         self._local = LocalLink(attachment, self._tasks, call, self._memory.max_lease, self._rank.num_shards, receive)
         return self._local
 
