@@ -46,6 +46,7 @@ _MAX_SAVED_LOOKUPS = 32.0
 # Attribution takes a quarter of the time in batches, because its code then stays in the CPU's caches.
 _BATCH_SIZE = 64
 _BYTES_PER_TOKEN = 4
+_DEFAULT_BLOCK_TOKENS = 16  # vLLM's default, for an instance whose metrics the router cannot read.
 _MAX_REPLY_BYTES = 1 << 32
 _COMPARABLE_PATHS = frozenset({MESSAGES_PATH, RESPONSES_PATH})
 _RARE_FIELDS = OPTION_FIELDS | {"echo", "prompt_logprobs", "return_logprob"}
@@ -355,7 +356,7 @@ class MissTracker:
 def _get_hit_tokens(monitor: ProxyMonitor) -> int:
     """Return the granularity of an instance's hits. Its store's blocks end where those of all its layers do."""
     store = monitor.store.worker if monitor.store else None
-    return monitor.hit_tokens or (store.layout.block_tokens if store else monitor.cache.block_tokens) or 1
+    return monitor.hit_tokens or (store.layout.block_tokens if store else monitor.cache.block_tokens) or _DEFAULT_BLOCK_TOKENS
 
 
 def _needs_prompt_logprobs(body: Mapping[str, Any]) -> bool:

@@ -61,6 +61,13 @@ def test_system_prompt_shorter_than_a_block_is_a_below_block_miss():
     assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
 
 
+def test_partial_block_is_no_eviction_if_the_instance_reports_no_block_size():
+    instance = Instance()
+    instance.monitor = create_monitor("a", 0, 0)
+    instance.send(chat("", write(1030)), 1030, 0)
+    assert instance.send(chat("", write(1030)), 1030, 1024) == (Cause.BELOW_BLOCK, "blocks of 16 tokens")
+
+
 def test_tools_that_the_template_ignores_cost_no_hit():
     instance = Instance(128)
     body = {"input": write(294)}
