@@ -14,7 +14,8 @@ async def verify_fleet(prefill, decode, *flags, directory="", has_stores=False):
         return
     flags += (f"--admin-key={verify.ADMIN_KEY}", "--stall-timeout=300")  # An interpreted step can exceed the default.
     if directory:
-        flags += (f"--directory={directory}" if directory.startswith("redis") else f"--directory-listen={directory}",)
+        is_redis = directory.startswith(("redis", "unix://"))
+        flags += (f"--directory={directory}" if is_redis else f"--directory-listen={directory}",)
     async with router_process(prefill, decode, extra=flags) as http:
         await wait_until_listed(http.base_url, len({*prefill, *decode}), is_announced=bool(directory), has_stores=has_stores)
         await asyncio.to_thread(verify.verify_fleet, http.base_url)
