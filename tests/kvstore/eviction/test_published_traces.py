@@ -14,7 +14,7 @@ TRACES = os.environ.get("KVFERRY_TEST_TRACES")
 
 @pytest.mark.slow
 @pytest.mark.skipif(not TRACES, reason="set KVFERRY_TEST_TRACES to a directory with the Mooncake traces")
-@pytest.mark.parametrize("name", ["conversation", "synthetic"])
+@pytest.mark.parametrize("name", [pytest.param("conversation", marks=pytest.mark.extended), "synthetic"])
 def test_policies_rank_as_documented_on_mooncake_traces(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     trace = Path(TRACES) / f"{name}_trace.jsonl"
     assert main(["bench", "eviction", f"--trace={trace}", "--blocks=3000,10000", "--json"]) == 0
