@@ -195,7 +195,7 @@ class Engine:
     def try_send(
         self, ticket: Ticket, source_blocks: Sequence[BlockId], timeout_seconds: float, namespace: Namespace, on_end: OnEnd
     ) -> BlockSend | None:
-        """Send pages that are all ready as a single frame, without the cost of a session.
+        """Send pages that are all ready as a single frame, which is cheaper than opening a full hand-off.
 
         Return None if that is not possible, in which case the caller must use :meth:`try_open`.
         """
@@ -306,7 +306,7 @@ class Engine:
             raise
         registered = self._register_link(link, ticket.endpoint)
         pending.set_result(link)
-        if not registered:  # close() ran before this link was registered.
+        if not registered:  # The engine was closed while this link was connecting, so close() has missed the link.
             link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
             link.join()
         return link, True
@@ -341,7 +341,8 @@ class Engine:
         """Register a new link if it is still usable. Return False if the engine was closed in the meantime."""
         with self._lock:
             del self._connecting[link.target]
-            if self._closed or link.ended:  # A link that ends after this check unregisters itself.
+            # Register the link only if it is still open. If it closes later, it unregisters itself.
+            if self._closed or link.ended:
                 self._peers.refused(link.target)
             else:
                 self._peers.reached(link.target)

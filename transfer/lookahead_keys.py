@@ -1,4 +1,4 @@
-"""Block keys for engines whose KV depends on later tokens. The derivation is stored data. Pure.
+"""Block keys for engines whose KV depends on later tokens, as with EAGLE. Stored data depends on their derivation. Pure.
 
 An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. The
 prompt's first ``lookahead`` tokens enter the root of the chain, and the blocks are hashed from there on.
@@ -29,7 +29,10 @@ def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -
 
 
 def join_salt(weights: str, lookahead: int) -> str:
-    """Return the ``key_salt`` from which routers learn how an engine hashes. Sidecars of every release pass it on."""
+    """Encode the weights' identity and the number of lookahead tokens as the ``key_salt`` that is announced to routers.
+
+    Sidecars of every release pass that field on.
+    """
     return f"lookahead {lookahead};{weights}" if lookahead else weights
 
 

@@ -43,8 +43,9 @@ __all__ = [
     "split",
 ]
 
-_SHAPE_CACHE_SIZE = 8  # A layer-wise hand-off has one shape per prefill chunk and sends the chunks in order.
-_LAYOUT_CACHE_SIZE = 64  # A node needs one pair of layouts for each kind of peer.
+# The number of cached span shapes. A layer-wise hand-off has one shape per prefill chunk, and sends the chunks in order.
+_SHAPE_CACHE_SIZE = 8
+_LAYOUT_CACHE_SIZE = 64  # The number of cached pairs of layouts. A node needs one pair for each kind of peer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,7 @@ def find_overlap(*layouts: Layout) -> Overlap:
 
 
 def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
-    """Return the geometry of two pools if every block takes the same copies. Raises LayoutMismatchError."""
+    """Return the copy pattern between two pools, if it is the same for every block. Raises LayoutMismatchError."""
     shard = _common_to(src, dst)
     return shard.pools if shard.block_tokens else None
 
@@ -305,7 +306,7 @@ def _separate_layers(*layouts: Layout) -> dict[int, tuple[Pools, tuple[int, ...]
 
 
 class _MixedWalk:
-    """A :class:`Walk` over pools whose layers differ in size. Layers of equal size share their runs."""
+    """Computes a sequence's byte ranges in pools whose layers differ in size. Layers of equal size share the computation."""
 
     def __init__(self, pools: Pools, tables: Sequence[Blocks], max_shapes: int, in_pools: bool) -> None:
         self._layers = _separate_layers(*pools.layouts)
@@ -327,7 +328,7 @@ class _SpanMapper:
     def __init__(
         self, shard: _CommonShard, tables: Sequence[Blocks], tokens: int | None, max_shapes: int = 1, in_pools: bool = False
     ) -> None:
-        layouts = shard.pools.layouts  # A mapper has one pool, or a source and a destination.
+        layouts = shard.pools.layouts  # The layout of a single pool, or the layouts of a source and a destination pool.
         capacity = min(len(tables[0]) * layouts[0].block_tokens, len(tables[-1]) * layouts[-1].block_tokens)
         self._max_tokens = capacity if tokens is None else min(capacity, tokens)
         self._tokens = tokens

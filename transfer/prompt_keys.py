@@ -24,7 +24,7 @@ _HAS_CORE = native.prompts is not None
 _TOKEN_BYTES = 4
 _MAX_CHUNK_TOKENS = 1024
 _MAX_CHUNK_BLOCKS = 64
-# A chunk takes at most 9 KB, so 4 million tokens take 36 MB.
+# The number of token chunks whose keys are cached. A chunk takes at most 9 KB, so 4 million tokens take 36 MB.
 _MAX_CHUNKS = 4096
 
 
@@ -67,7 +67,8 @@ def _hash_chunks(parent: bytes, packed: bytes, block_tokens: int) -> list[BlockK
     chunk_bytes = min(_MAX_CHUNK_TOKENS // block_tokens, _MAX_CHUNK_BLOCKS) * block_tokens * _TOKEN_BYTES
     keys: list[BlockKey] = []
     start = 0
-    while 0 < chunk_bytes <= len(packed) - start:  # Blocks that exceed a chunk are few, and cheap to hash again.
+    # Keys of blocks larger than a chunk are not cached, because a prompt has few of them and they are cheap to hash again.
+    while 0 < chunk_bytes <= len(packed) - start:
         keys += _recall_chunk(parent, packed[start : start + chunk_bytes], block_tokens)
         parent = keys[-1]
         start += chunk_bytes

@@ -129,7 +129,8 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        # With sliding windows or unequal layers, a merged write's expected size is not the sum of its parts.
+        # Consecutive writes are reported as one, except with sliding windows or unequal layers, where their expected sizes do not
+        # add up.
         self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard
@@ -197,7 +198,8 @@ class Receiver:
         for listener in self._listeners:
             ACCEPTOR.stop_listening(listener)
             if self._unix_path and listener.family == socket.AF_UNIX and _inode(self._unix_path) == self._unix_inode:
-                self._unix_path.unlink()  # The inode check protects a socket that another process has since created.
+                # Remove the socket file only if its inode is still ours, because another process may have replaced it.
+                self._unix_path.unlink()
             listener.close()
 
     def _accept_connection(self, listener: socket.socket) -> None:

@@ -32,7 +32,8 @@ Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 # The cache of byte patterns has one entry per length of a partial block. It can take 300 KB if every row is a separate run.
 _PATTERN_CACHE_SIZE = 64
 _PIECE_CACHE_SIZE = 64  # The cache of token ranges has one entry per prefill chunk, at 24 bytes per block.
-_STEP_CACHE_SIZE = 256  # The cache's size exceeds a model's layer count, because layers are announced individually.
+# The number of layer ranges whose offsets are cached. It exceeds a model's layer count, because layers are announced one by one.
+_STEP_CACHE_SIZE = 256
 
 
 class Runs(NamedTuple):
@@ -85,11 +86,11 @@ class Pools:
         self.are_layers_apart = Axis.LAYER in self._outer
         """Whether the layer axis lies outside the block axis, so that each layer repeats the same byte ranges."""
         self.patterns = lru_cache(_PATTERN_CACHE_SIZE)(self._compute_pattern)
-        """Return the runs of one piece with the given numbers of layers and tokens."""
+        """Return the contiguous byte ranges of the given numbers of layers and tokens within one block. Results are cached."""
         self.pieces = lru_cache(_PIECE_CACHE_SIZE)(self._compute_pieces)
         """Split tokens [first, end) of the given number of layers at the block boundaries of every pool."""
         self.steps = lru_cache(_STEP_CACHE_SIZE)(self._compute_plane_offsets)
-        """Return, per pool, the base offsets of the planes for a range of model layers."""
+        """Return, for each pool, the base offsets at which a block's byte ranges repeat for a range of layers."""
 
     def find_block_pattern(self, layers: range) -> _Pattern:
         return self.patterns(1 if self.are_layers_apart else len(layers), self.block_tokens)
@@ -109,11 +110,11 @@ class Pools:
         starts, tokens, token_counts = _split_at_blocks(first, end, self._block_sizes)
         boxes = {count: self.patterns(layers, count) for count in token_counts}
         contiguous = all(len(pattern.offsets[0]) == 1 for pattern in boxes.values())
-        # If each piece is a single run, its byte length is proportional to its token count.
+        # If the tokens within a block form one contiguous byte range, its length is proportional to their number.
         return _Pieces(starts, tokens, boxes, tokens * (boxes[token_counts[0]].length // token_counts[0]) if contiguous else None)
 
     def _compute_pattern(self, layers: int, tokens: int) -> _Pattern:
-        """Compute the run pattern for one piece of ``layers`` layers and ``tokens`` tokens.
+        """Compute the contiguous byte ranges of ``layers`` layers and ``tokens`` tokens within one block.
 
         An axis extends the run if its stride equals the current run length in every pool. Axes are visited innermost first in the
         last pool's order, so once an axis is not contiguous, no outer axis can be.
@@ -158,7 +159,8 @@ class Walk:
         self._tables = [np.asarray(table, np.int64) for table in tables]
         self._in_pools = in_pools
         self._max_cached = most
-        self._cache: dict[tuple[int, int, int], Runs] = {}  # The most recently used entry is last.
+        # The cached byte ranges, ordered from the least to the most recently used.
+        self._cache: dict[tuple[int, int, int], Runs] = {}
 
     def planes(self, part: Part) -> Planes:
         """Return the byte runs of ``part``. The arrays are cached and must not be modified.
@@ -182,7 +184,8 @@ class Walk:
             for side, table in zip(sides, self._tables, strict=True):
                 side.require(table, first, end)
         if size := self._pools.block_tokens:
-            # Prompt lengths rarely repeat, so this case avoids the cache of pieces: only the first and last block can be partial.
+            # With equal block sizes, only the first and last block can be partial. Compute those directly, because prompt lengths
+            # repeat too rarely to be worth caching.
             whole_first = min(end, -(-first // size) * size)
             whole_end = max(first, end // size * size)
             if (whole_first, whole_end) == (first, end) or whole_first > whole_end:
@@ -221,7 +224,7 @@ def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
 
 @dataclass(frozen=True, slots=True)
 class _Pattern:
-    """The equal-length runs of one piece. ``offsets[side]`` is relative to the piece's first run."""
+    """The equally long byte ranges of some tokens within one block. ``offsets[side]`` is relative to the first range."""
 
     offsets: tuple[Offsets, ...]
     length: int
@@ -252,14 +255,18 @@ class _Side(NamedTuple):
     token_step: int
 
     def origins(self, table: Offsets, starts: Offsets) -> Offsets:
-        """Return the byte offset, within the first plane, of each piece. ``starts`` holds the first token of each."""
+        """Return the byte offset at which each token range begins, before any per-layer offset.
+
+        ``starts`` has their first tokens.
+        """
         index = starts // self.block_tokens
         return table[index] * self.block_step + (starts - index * self.block_tokens) * self.token_step
 
     def require(self, table: Offsets, first_token: int, end_token: int) -> None:
         """Raise ProtocolError if a block that holds tokens [first_token, end_token) is outside the pool."""
         blocks = table[first_token // self.block_tokens : (end_token - 1) // self.block_tokens + 1]
-        if np.maximum.reduce(blocks.view(np.uint64)) >= self.blocks:  # Negative IDs wrap around to large values.
+        # As unsigned values, negative block IDs become huge, so one upper bound rejects them too.
+        if np.maximum.reduce(blocks.view(np.uint64)) >= self.blocks:
             invalid = blocks[(blocks < 0) | (blocks >= self.blocks)]
             raise ProtocolError(f"block {invalid[0]} is outside the pool of {self.blocks} blocks")
 
@@ -276,7 +283,8 @@ def _split_at_blocks(first: int, end: int, block_sizes: Sequence[int]) -> tuple[
         bounds[-1] = end
     bounds = cuts[0] if len(cuts) == 1 else np.unique(np.concatenate(cuts))
     tokens = bounds[1:] - bounds[:-1]
-    return bounds[:-1], tokens, sorted(set(tokens.tolist()))  # np.unique would import numpy.ma during a hand-off.
+    # Avoid np.unique, whose first call would delay a hand-off by importing numpy.ma.
+    return bounds[:-1], tokens, sorted(set(tokens.tolist()))
 
 
 def _enumerate_offsets(strides: dict[Axis, int], axes: Sequence[Axis], counts: dict[Axis, int]) -> Offsets:
@@ -286,7 +294,7 @@ def _enumerate_offsets(strides: dict[Axis, int], axes: Sequence[Axis], counts: d
 
 
 def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
-    """Return the runs of all pieces by placing each piece's pattern at its origin."""
+    """Return the byte ranges of all token ranges, by shifting each one's relative ranges to its offset in the pool."""
     _, tokens, boxes, _ = pieces
     sizes = [len(pattern.offsets[0]) for pattern in boxes.values()]
     if len(boxes) == 1:
@@ -305,7 +313,7 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
 
 
 def _repeat(runs: Runs, steps: tuple[Offsets, ...]) -> Runs:
-    """Concatenate one copy of ``runs`` per step, shifted by that step."""
+    """Repeat the byte ranges ``runs`` at each of the given base offsets."""
     offsets = tuple([np.add.outer(step, side_offsets).ravel() for step, side_offsets in zip(steps, runs.offsets, strict=True)])
     lengths = np.empty((len(steps[0]), len(runs.lengths)), np.int64)
     lengths[:] = runs.lengths

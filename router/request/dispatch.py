@@ -45,7 +45,8 @@ T = TypeVar("T")
 
 # A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
 _LOST_SECONDS = 2.0
-# Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
+# A finished run stores this placeholder in place of its request and attempt. Those refer back to the run, and the reference cycle
+# would keep their large bodies in memory until the garbage collector runs.
 _ENDED: Any = None
 # Events that only start the next step. They carry no output, so they skip admission and progress bookkeeping.
 _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
@@ -67,7 +68,7 @@ class Run(Generic[T]):
         destination: The pair on which a rehearsed move or failover continues.
     """
 
-    _attempt: Attempt  # Set together with `pair`.
+    _attempt: Attempt  # The current attempt. It exists once its instances (`pair`) have been chosen.
     _demand: Demand
     _timer: asyncio.TimerHandle
 
@@ -87,8 +88,9 @@ class Run(Generic[T]):
         self.prompt_tokens = self.completion_tokens = 0
         self.cached_tokens: int | None = None
         self.misses: Sequence[Miss] = ()
-        self.response_id = ""  # What the client sees on the Responses and Messages APIs.
-        self.has_output = False  # A stream may open before its first token.
+        self.response_id = ""  # The response ID that the client sees on the Responses and Messages APIs.
+        # Whether a token has been generated. An open stream does not imply that, because it may open before its first token.
+        self.has_output = False
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.recall: Callable[[], None] = lambda: None
@@ -127,7 +129,7 @@ class Run(Generic[T]):
 
     @property
     def offer(self) -> Offer | None:
-        """The KV that :attr:`origin` has offered, if its engine needs that."""
+        """The description of the KV that a move's source instance has offered to the target, if their engine uses one."""
         return self.current_move.offer if self.current_move else None
 
     @property
@@ -136,7 +138,7 @@ class Run(Generic[T]):
 
     @property
     def may_move(self) -> bool:
-        """Whether the request is decoding, on an instance at which it has arrived and which it may leave."""
+        """Whether the request can move to another instance now: it is decoding, not already moving, and not tied to its pair."""
         is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)
         return self._machine.state is State.DECODING and is_free and not self.current_move
 
@@ -146,7 +148,7 @@ class Run(Generic[T]):
 
     @property
     def may_bypass(self) -> bool:
-        """Whether the attempt has started its output, and the consumer has finished with all of it."""
+        """Whether output may skip the queue and go straight to the client: the stream has started, and nothing is queued."""
         return self._may_bypass and not self._outputs.readable.is_set()
 
     @property
@@ -184,7 +186,7 @@ class Run(Generic[T]):
         Raises the KvferryError that ended the request.
         """
         self._cluster.stall_listeners[self] = self._leave_stalled
-        # The request cannot time out before this.
+        # The first timeout check runs at the deadline or at the idle timeout, whichever is earlier.
         self._start_timer(min(self._rules.deadline, self._arrived + self._idle_seconds))
         try:
             self._execute(self._machine.start())
@@ -211,7 +213,8 @@ class Run(Generic[T]):
         if self._steps.is_in_step():
             self._report(event, output)
         if not self._steps.is_in_step():
-            await asyncio.sleep(0)  # Delivers the pending cancellation.
+            # The event has cancelled the calling task. Yield to the event loop, so that it raises CancelledError here.
+            await asyncio.sleep(0)
         elif self._rules.streams and self._outputs.is_full:
             await self._outputs.wait_until_drained()
 
@@ -240,7 +243,9 @@ class Run(Generic[T]):
         self.feedback.num_outputs += num_outputs
 
     def move(self, target: str, offer: Offer | None = None, seconds: float = math.inf) -> bool:
-        """Start a move to the decode instance ``target``, which has ``seconds`` to take over. Return False unless it may move.
+        """Start moving the request to the decode instance ``target``, or return False if it cannot move now.
+
+        The target has ``seconds`` to take over.
 
         The caller keeps that time, and calls :meth:`stay` when it is up.
         """
@@ -249,13 +254,14 @@ class Run(Generic[T]):
         leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
         self._failures.close_interruption("resumed")
         self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
-        seconds = min(seconds, self.seconds_left() / 2)  # The pause must not make the request time out.
+        # A move pauses the output, and that pause must not make the request time out.
+        seconds = min(seconds, self.seconds_left() / 2)
         self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
         self._handle(steps.Moved())
         return True
 
     def rehearse(self, destination: Pair) -> None:
-        """Let a run with a fixed pair move or fail over once, to ``destination``. No metric counts that."""
+        """Let an audit's request, whose instances are fixed, move or fail over once to ``destination``. Metrics ignore it."""
         self.destination = destination
         self._failures.is_counted = False
 
@@ -265,7 +271,7 @@ class Run(Generic[T]):
             self._handle(steps.Failed(Part.DECODE, PeerUnavailableError("an audit has cut the stream")))
 
     def take_over(self) -> None:
-        """Complete the move, if there is one, because its target has produced a token. Output implies this."""
+        """Complete the current move, if any, because its target instance has produced a token. Emitting output does this too."""
         move = self.current_move
         if move and self._machine.state is State.DECODING:
             self.last_token_at = self._now()
@@ -278,7 +284,10 @@ class Run(Generic[T]):
             self._handle(steps.Stayed(error))
 
     def find_hold(self) -> Move | None:
-        """Return the move if the calling step is its source. That step must then neither record nor emit output."""
+        """Return the current move if the calling task reads from the instance that the request is leaving.
+
+        Such a task must neither record nor emit output.
+        """
         return self.current_move if self.current_move and self._steps.is_in_held_step() else None
 
     async def _wait_while_held(self) -> None:
@@ -409,7 +418,10 @@ class Run(Generic[T]):
     async def _run_step(
         self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None
     ) -> list[Ending]:
-        """Return the event that ``work`` returns, if any, and then ``done``. If it fails, return only that."""
+        """Run one step of an attempt, and return the events that end it.
+
+        Those are the result of ``work``, if any, followed by ``done``, or else only the step's failure.
+        """
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
         try:
@@ -449,7 +461,8 @@ class Run(Generic[T]):
     async def _choose(self) -> Ending:
         pair = self._only
         if self.destination:
-            if self.pair is self.destination:  # A refusal would otherwise be repeated until the deadline.
+            # The only allowed destination has already been tried. Fail now, instead of retrying it until the deadline.
+            if self.pair is self.destination:
                 raise NoWorkersError(self._failures.describe_last())
             pair = self.destination
         elif self.current_move and self.current_move.target:
@@ -499,7 +512,10 @@ class Run(Generic[T]):
             self._handle(steps.DeadlinePassed())
 
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
-        """Retry elsewhere if possible. A hung instance is left only once, because the request may be what hangs engines."""
+        """Retry the request elsewhere, if possible, because its instance has stalled.
+
+        A request leaves a hung instance only once, because the request itself may be what hangs engines.
+        """
         part = self.feedback.find_part(name)
         is_down = isinstance(error, StoppingError)
         if part is not None and self.origin:  # The move's target has stalled, so the request stays on its source.
@@ -550,7 +566,7 @@ class Run(Generic[T]):
             self._cluster.evidence.report_success(self.pair, self._demand)
 
     def _report_end(self, error: KvferryError | None) -> None:
-        """Report what the request's outcome shows about its instances."""
+        """Report the request's outcome as evidence about the health of the instances that served it."""
         flight = self.feedback.flight
         if flight is None or Progress.FINISHED in flight.times:
             return
@@ -564,7 +580,8 @@ class Run(Generic[T]):
 
     def _prepare_retry(self, part: Part, error: KvferryError, *, resumes: bool) -> None:
         if self._failures.is_counted:
-            failed = f"{self.id}-{self.attempts - 1}"  # The state machine already counts the next attempt.
+            # The attempt counter has already advanced, so the failed attempt has the previous number.
+            failed = f"{self.id}-{self.attempts - 1}"
             log.warning("attempt failed: %s", shown(request=failed, part=part.value, pair=self.pair, error=error))
             stage = error.where.stage or part.stage
             self._cluster.metrics.counter("request_retries").labels(stage.value, error.reason.value).inc()
@@ -573,12 +590,14 @@ class Run(Generic[T]):
         self.report = None
         if resumes and self.pair is not None:
             self._request.resume()
-            self._failures.forget_refusals()  # This is the stream's last chance, so every instance is asked again.
+            # A failover is the stream's last chance, so instances that refused the request earlier are tried again.
+            self._failures.forget_refusals()
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
         if not self.num_failovers:
             self.cached_tokens = None
             self.completion_tokens = 0
-        if not self._rules.streams:  # A streaming client keeps its first token.
+        # A retry resets the first token only without streaming, because a streaming client has already received it.
+        if not self._rules.streams:
             self.has_output = False
             self.first_token_at = None
             self._outputs.items.clear()

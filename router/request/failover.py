@@ -9,7 +9,7 @@ __all__ = ["cannot_continue", "explain_failure", "has_other_weights"]
 
 
 def cannot_continue(origin: Instance, other: Instance) -> bool:
-    """Return whether the announcements of ``other`` and ``origin`` show that ``other`` cannot continue a stream of ``origin``."""
+    """Return whether the two instances' announced properties rule out that ``other`` continues a stream of ``origin``."""
     needs_plugin = origin.can_resume and (other.role.decodes or other.kv_format.engine == SGLANG)
     return has_other_weights(origin, other) or (needs_plugin and not other.can_resume)
 

@@ -21,7 +21,7 @@ _OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})')
 
 
 class Feedback:
-    """The feedback of one attempt. Without a flight, as for a probe, it does nothing.
+    """Reports one attempt's progress to ``flight``, the scheduler's record of it. A probe has none, and reports nothing.
 
     Attributes:
         num_outputs: Output tokens so far. Each event of a stream counts as one, until the engine reports its usage.
@@ -40,7 +40,7 @@ class Feedback:
         return self.flight is None or self.flight.fetch
 
     def find_part(self, name: str) -> steps.Part | None:
-        """Return the step for which the attempt still needs an instance, if any."""
+        """Return the step of the attempt, such as prefill or decode, that still needs the instance ``name``, if any."""
         if (flight := self.flight) is None or Progress.FINISHED in flight.times:
             return None
         if flight.holds_prefill and name == flight.pair.prefill.name:
@@ -90,7 +90,8 @@ class Feedback:
 
     def _note_report(self, report: HandoffReport | None) -> None:
         if self.flight and report:
-            seconds = max(report.transfer_seconds, report.tail_seconds)  # Only the tail includes waits for a rate cap.
+            # Take the longer duration, because transfer_seconds omits the waits for a rate cap that tail_seconds includes.
+            seconds = max(report.transfer_seconds, report.tail_seconds)
             self.flight.transfer_done(self._now(), report.tokens, report.bytes, seconds, report.tail_seconds)
 
 

@@ -86,7 +86,8 @@ _RETRIED = frozenset(
         Reason.STALE_GRANT,
         Reason.OUT_OF_BLOCKS,
         Reason.OVERLOADED,
-        Reason.CANCELLED,  # The peer is shutting down. Cancellation by the client arrives as CallerLeft.
+        # CANCELLED is retried because it means that a peer is shutting down. A client's cancellation arrives as CallerLeft.
+        Reason.CANCELLED,
         Reason.WRONG_ROLE,
         Reason.VERSION_MISMATCH,
         Reason.LAYOUT_MISMATCH,
@@ -94,7 +95,7 @@ _RETRIED = frozenset(
         Reason.CHECKSUM_MISMATCH,
     }
 )
-# These indicate a bug, so they get a single retry.
+# Failures with these reasons indicate a bug, so they are retried only once.
 _RETRIED_ONCE = frozenset({Reason.INTERNAL, Reason.PROTOCOL})
 _FULL = frozenset({Reason.OUT_OF_BLOCKS, Reason.OVERLOADED})
 
@@ -134,7 +135,10 @@ class Rules:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """The held attempt of a move. ``has_output`` is False if its response is not a stream."""
+    """The state of the attempt that a moving request is leaving, kept in case the move fails.
+
+    ``has_output`` is False if its response is not a stream.
+    """
 
     has_output: bool
     is_failover: bool
@@ -148,7 +152,7 @@ class Attempts:
         self.state = State.CHOOSING
         self.attempt = 1
         self.num_failovers = 0
-        self._num_retries = 0  # Since the last failover.
+        self._num_retries = 0  # The number of retries since the request started or last failed over.
         self._running: set[Part] = set()
         self._grant_open = False
         self._has_token = False
@@ -159,7 +163,8 @@ class Attempts:
         self._last_error: KvferryError | None = None
         self._had_internal_error = self._had_engine_error = self._had_crash = False
         self._rollout_since: float | None = None
-        self._num_rollout_retries = 0  # These do not count toward max_attempts.
+        # Retries that wait for a rollout of weights or adapters. They do not count toward max_attempts.
+        self._num_rollout_retries = 0
         self._source: _Source | None = None
 
     @property
@@ -173,7 +178,7 @@ class Attempts:
         return self._rules.streams and self._has_token and self.state is State.DECODING
 
     def start(self) -> list[Command]:
-        """Return the initial commands."""
+        """Return the commands that start the request's first attempt."""
         return [Choose()]
 
     def handle(self, event: RequestEvent, now: float) -> list[Command]:
@@ -238,7 +243,8 @@ class Attempts:
     def _decoded(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, Decoded)  # noqa: S101 - guaranteed by the transition table
         self._has_token = self._has_decoded = True
-        self._grant_open = False  # decode holds the blocks now
+        # Output shows that the decode instance has adopted the KV blocks, so there is no grant left to revoke.
+        self._grant_open = False
         if not event.last:
             return [Emit()]
         self._running.discard(Part.DECODE)
@@ -259,7 +265,7 @@ class Attempts:
         return self._fail(Failed(event.part, _ended_early(event.part)), now)
 
     def _close(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """Finish successfully on any prefill or timer event, because the response is already complete."""
+        """Stop waiting for the hand-off report of a complete response, and end successfully, on a prefill or timer event."""
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
         return [*self._stop("the response is complete"), *self._end(None)]
@@ -281,7 +287,7 @@ class Attempts:
         is_optional = self._source is not None and not self._source.is_failover
         if is_optional or self._has_followed(event):
             return [*commands, *self._stay_or_end(event.error)]
-        # Each instance refuses only once, so these retries are bounded.
+        # A refusal is always retried. That cannot loop forever, because each instance refuses a request only once.
         if isinstance(event.error, RefusedError) and not self._has_token:
             commands.append(Retry(event.part, event.error))
             wait = 0.0
@@ -355,7 +361,7 @@ class Attempts:
         return [RestoreSource(error)]
 
     def _has_followed(self, event: Failed) -> bool:
-        """Return whether an engine error or a crash has followed the request to a second instance, which makes it the cause."""
+        """Return whether the request has met an engine error or a crash on two instances, and so is probably their cause."""
         return (self._had_engine_error and isinstance(event.error, EngineError)) or (self._had_crash and event.crashed)
 
     def _may_retry(self, event: Failed, now: float) -> bool:
@@ -385,7 +391,7 @@ class Attempts:
         if not (event.resumable and self.is_mid_stream) or now >= self._rules.deadline:
             return False
         if self.num_failovers >= self._rules.max_failovers or (event.crashed and self.num_failovers):
-            return False  # A stream that crashes engines reaches at most two.
+            return False  # Limit the retries, so that a stream that crashes engines takes down at most two of them.
         return _is_transient(event.error) or event.error.reason in _RETRIED_ONCE
 
     def _is_corrupt_transfer(self, reason: Reason) -> bool:
@@ -398,7 +404,8 @@ class Attempts:
 
     def _expire(self, _: RequestEvent, __: float) -> Sequence[Command]:
         if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
-            return self._end(self._last_error)  # It never got capacity, so report overload instead of a timeout.
+            # The request timed out while waiting for a full pool or queue, so report that overload instead of a timeout.
+            return self._end(self._last_error)
         before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
         stage = _STAGE_OF_STATE[self.state]
         awaited = _AWAITED[self.state]

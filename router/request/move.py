@@ -18,7 +18,7 @@ from kvferry.router.request.feedback import Feedback
 
 @dataclass(slots=True, eq=False)
 class Move:
-    """A move away from ``attempt``, which runs on ``pair`` and reports to ``feedback``.
+    """A request's move to another decode instance. ``attempt``, ``pair`` and ``feedback`` are those that it is leaving.
 
     Attributes:
         target: The decode instance to move to. It is None if the source seems hung, and the move is then placed like a failover.

@@ -52,7 +52,8 @@ def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str])
     """
     now = cluster.clock.now()
     flight = None
-    if demand.needs_handoff:  # Even with an offer, the target needs a prefill instance if it later retracts the request.
+    # Even if the target gets the KV from the move's source, it needs a prefill instance in case it later preempts the request.
+    if demand.needs_handoff:
         decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
         avoided = Failures(excluded=(decodes | excluded) - {move.target})
         flight = cluster.scheduler.place(demand, avoided, now, cluster.rng)

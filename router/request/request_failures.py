@@ -52,11 +52,12 @@ class RequestFailures:
         self._failures = Failures()
         self._suspects: dict[str, KvferryError] = {}  # Healthy instances on which the request has failed.
         self._last_error: KvferryError | None = None
-        self._refusals: dict[str, tuple[float, KvferryError]] = {}  # When and why each instance has refused to continue it.
+        # When and why each instance has refused to continue the request.
+        self._refusals: dict[str, tuple[float, KvferryError]] = {}
         self._resumed_after: KvferryError | None = None  # The failure that made the request leave its previous instance, if any.
 
     def find_avoided(self, demand: Demand | None = None) -> Failures:
-        """Return what the next attempt must or should avoid.
+        """Return the instances and pairs that the request's next attempt must avoid, or should avoid if it can.
 
         Announcements are always a little old. So an instance that can check a trail itself is avoided because of them only while
         a more promising one can serve ``demand``.
@@ -75,7 +76,10 @@ class RequestFailures:
         return failures
 
     def take_drained_pair(self) -> Pair | None:
-        """Return the stream's own instances if it may return to them. No policy would choose one that has been drained."""
+        """Return the instances of an interrupted stream, once, if the stream may resume on them.
+
+        This bypasses the scheduler, which would never choose a drained instance.
+        """
         interruption = self._interruption
         if interruption is None or not interruption.may_return:
             return None
@@ -176,12 +180,16 @@ class RequestFailures:
             self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()
 
     def explain_end(self, error: KvferryError, pair: Pair | None) -> KvferryError:
-        """Return the client's error. One that ended a failover becomes a detail of the failure that interrupted the stream."""
+        """Return the error to send to the client.
+
+        If a failover has failed, that is the error which first interrupted the stream, with the failover's error as a detail.
+        """
         if interruption := self._interruption:
             self.close_interruption("cancelled" if isinstance(error, CancelledByCallerError) else "failed")
             if error.reason not in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
                 error = explain_failure(interruption.error, self._describe_obstacle(error, interruption.instance))
-        elif self._resumed_after and isinstance(error, InvalidRequestError):  # Its first instance had accepted the request.
+        elif self._resumed_after and isinstance(error, InvalidRequestError):
+            # The first instance accepted the request, so report the failure that interrupted it, and not an invalid request.
             error = explain_failure(self._resumed_after, error.what)
         # No other instance could try the request, so the client gets the engine's error.
         elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):
@@ -210,9 +218,13 @@ class RequestFailures:
         return {name for name, each in self._cluster.registry.records.items() if self._is_unfit(origin, each.instance)}
 
     def _is_unfit(self, origin: Instance, other: Instance) -> bool:
-        """Return whether announcements rule out an instance that will not check the trail itself."""
+        """Return whether the announced model or weights of ``other`` rule out that it resumes a stream of ``origin``.
+
+        This is always False for an instance that checks its compatibility itself when it gets the request.
+        """
         record = self._cluster.registry.records.get(other.name)
-        is_ready = record is not None and record.is_ready  # Otherwise it may be restarting with an earlier release.
+        # Only a ready instance is trusted to check compatibility, because any other may be restarting with an earlier release.
+        is_ready = record is not None and record.is_ready
         if origin.can_prove and other.can_prove and is_ready:
             return False
         return cannot_continue(origin, other) or (origin.can_prove and has_other_weights(self._get_latest(origin), other))

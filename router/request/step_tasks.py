@@ -16,7 +16,10 @@ __all__ = ["Step", "StepTasks"]
 
 
 class Step(msgspec.Struct):
-    """``work`` returns the step's last events. ``report`` receives each of them, unless the step has been cancelled by then."""
+    """One cancellable step of a request, such as its prefill.
+
+    ``work`` runs it and returns its final events. ``report`` receives each of them, unless the step has been cancelled by then.
+    """
 
     part: Part
     work: Callable[[], Awaitable[Sequence[Ending]]]
@@ -27,10 +30,11 @@ class StepTasks:
     """The live steps of one request. When a step's last event starts another step, that one reuses its task."""
 
     def __init__(self) -> None:
-        self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
+        # All steps run in this context, so that their trace spans are siblings even though one step starts the next.
+        self._context = contextvars.copy_context()
         self._tasks: dict[Part, asyncio.Task[None]] = {}
-        self._free: asyncio.Task[None] | None = None  # The task of the step that is reporting its last events.
-        self._next: Step | None = None  # The step that `_free` will run next.
+        self._free: asyncio.Task[None] | None = None  # The task whose step is just finishing, which the next step can reuse.
+        self._next: Step | None = None  # The step that will run next on the finishing step's task.
         # The decode step of a move's source. It keeps running, but its events are not reported.
         self._held: asyncio.Task[None] | None = None
 
@@ -87,7 +91,7 @@ class StepTasks:
         try:
             for ending in (*endings, None):
                 if tasks.get(part) is not self._free or (self._next and self._next.part is part):
-                    break  # It was cancelled, or its part has started again.
+                    break  # Stop reporting the step's events if an earlier one has cancelled or restarted the step.
                 if ending:
                     step.report(*ending)
                 else:

@@ -89,7 +89,7 @@ class Decoded(msgspec.Struct, frozen=True):
 
 
 class Reported(msgspec.Struct, frozen=True):
-    """Prefill reported the hand-off."""
+    """The prefill instance has sent its report of the KV transfer."""
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -164,7 +164,7 @@ RequestEvent = (
 
 
 class Choose(msgspec.Struct, frozen=True):
-    """Choose a pair, then report Chosen or Failed."""
+    """Command to choose a prefill and a decode instance. Its outcome is a Chosen or a Failed event."""
 
 
 class OpenGrant(msgspec.Struct, frozen=True):
@@ -201,7 +201,7 @@ class Blame(msgspec.Struct, frozen=True):
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Discard this attempt, because another one follows. If ``resumes`` is set, that one continues this one's output."""
+    """Command to discard the current attempt before the next one. With ``resumes``, the next continues its output."""
 
     part: Part
     error: KvferryError

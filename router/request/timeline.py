@@ -65,7 +65,7 @@ class Timeline(msgspec.Struct):
         return span
 
     def note_tokenized(self, name: str, sent_at: float, reported: TokenizeTime) -> None:
-        """Record what an engine has reported about the request that it was sent during the span ``name``."""
+        """Record how long an engine took to tokenize the prompt, as it has reported for the call ``name``."""
         self._tokenizing.append(Span(name, sent_at, sent_at + reported.seconds))
         self.lacks_fastokens |= not reported.has_fastokens
 
@@ -117,12 +117,12 @@ class Timeline(msgspec.Struct):
         return options
 
     def measure_ttft(self) -> float | None:
-        """Return the time from the last decision to its first token, if the router saw that."""
+        """Return the time from the last routing decision to the first token, if the router has observed that token."""
         first = self._times.get(Progress.FIRST_TOKEN)
         return None if first is None else first - self._times[Progress.DISPATCHED]
 
     def explain_choice(self) -> str:
-        """Return one sentence for each chosen instance."""
+        """Return one sentence for each chosen instance that says why the scheduler chose it."""
         return self._reason or " ".join(f"{each.instance} {self._explain(each)}." for each in self.candidates if each.chosen)
 
     def _explain(self, winner: Candidate) -> str:

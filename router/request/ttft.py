@@ -24,7 +24,7 @@ class TtftStage(StrEnum):
     QUEUE = "queue"
     """The request waits in the router for admission or for an instance."""
     RETRY = "retry"
-    """From the dispatch of the first attempt to that of the one that produced the token."""
+    """The time lost to failed attempts: from dispatching the first attempt to dispatching the one that produced the token."""
     TOKENIZE = "tokenize"
     """The engines' API servers parse, template and tokenize the prompt."""
     PREFILL = "prefill"
@@ -35,7 +35,7 @@ class TtftStage(StrEnum):
     """The decode instance schedules the request, copies the KV in and responds."""
 
 
-# A stage, and the time until which it lasts.
+# A stage of the time to first token, and the time at which that stage ends.
 _Boundary = tuple[TtftStage, float]
 _NO_SECONDS = dict.fromkeys(TtftStage, 0.0)
 
@@ -46,7 +46,7 @@ def split_ttft(
     """Return the seconds of every stage. ``pair`` and ``report`` are those of the request's last attempt."""
     spans = [span for span in timeline.spans if span.start <= first_token_at]
     if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
-        report = None  # The report is about the hand-off of a failover after the first token.
+        report = None  # Ignore the hand-off report of a failover, because that transfer happened after the first token.
     seconds = _NO_SECONDS.copy()
     position = arrived
     for stage, boundary in _list_boundaries(timeline, spans, first_token_at, pair, report):
@@ -76,7 +76,8 @@ def _list_boundaries(
 
     prefill = calls.get("prefill")
     decode_ready = timeline.find_tokenized_at(calls.get("decode"))
-    if prefill is None or not pair.decode.standalone:  # The instance that prefills sends the first token.
+    # If the instance that prefills also sends the first token, the time to first token has no transfer or decode stage.
+    if prefill is None or not pair.decode.standalone:
         return [*boundaries, (TtftStage.TOKENIZE, decode_ready), (TtftStage.PREFILL, math.inf)]
 
     prefill_ready = timeline.find_tokenized_at(prefill)

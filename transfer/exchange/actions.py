@@ -81,7 +81,7 @@ class Return(Struct, frozen=True):
 
 
 Wait: TypeAlias = Send | Watch | Finish | AwaitStart
-"""The actions that wait for an offer. The others are answered at once."""
+"""The kinds of request that wait until the prefill rank has offered the prompt. All others are answered at once."""
 
 
 def read_action(call: int, request: Request, ticket: Ticket | None) -> Wait | Notify | Decline | Renew | Return:

@@ -44,7 +44,8 @@ def encode_frames(messages: Iterable[Message]) -> bytes:
     for message in messages:
         try:
             body = _ENCODER.encode(message)
-        except UnicodeEncodeError:  # JSON lets a client put lone surrogates into a name.
+        except UnicodeEncodeError:
+            # Encoding can fail on a request name with lone UTF-16 surrogates, which a client's JSON may contain.
             body = _ENCODER.encode(_escape(msgspec.to_builtins(message, builtin_types=(bytes,), enc_hook=_encode_error)))
         frames += _SIZE.pack(len(body)), body
     return b"".join(frames)
@@ -207,7 +208,10 @@ class Channel:
 
 
 class Watchdog:
-    """Pings the other end, which does the same. Aborts the channel after 6 to 8 s of silence, or once ``is_needed`` is false."""
+    """Detects a frozen peer by exchanging pings over a channel.
+
+    It aborts the channel after 6 to 8 s of silence, or once ``is_needed`` returns False.
+    """
 
     def __init__(self, channel: Channel, is_needed: Callable[[], bool] = lambda: True) -> None:
         self._channel = channel

@@ -44,7 +44,10 @@ def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket 
 def make_pattern_offer(
     key: int, probe: m.Request, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
 ) -> tuple[m.Offer, m.Pages, m.Resident]:
-    """Return the messages that offer the test pattern in a rank's ``spare`` block, repeated to fill one block of the reader."""
+    """Return the messages that offer a test pattern, with which a decode rank verifies a direct path.
+
+    The pattern is in the rank's ``spare`` block, which is repeated to fill one block of the decode rank.
+    """
     count = 1 if probe.view else min(_MAX_PATTERN_BLOCKS, -(-ticket.layout.block_tokens // block_tokens))
     offer = m.Offer(
         key,

@@ -93,7 +93,7 @@ class RankPort(Protocol):
     def send(self, messages: Sequence[ToRank]) -> None: ...
 
     def is_revoked(self, key: int) -> bool:
-        """Return whether the rank may have reused the memory of an offer, without relying on its messages."""
+        """Return whether the rank has withdrawn an offer and may have reused its memory, even if no message has said so yet."""
 
     def disconnect(self) -> None: ...
 
@@ -138,7 +138,7 @@ class Exchange:
         self._outbox: list[ToRank] = []
         self._numbers = count(1)
         self._replies: dict[int, Reply] = {}
-        self._pushes: dict[int, Push] = {}  # A transfer stays here until it ends or is aborted.
+        self._pushes: dict[int, Push] = {}  # The outgoing transfers that have neither ended nor been aborted.
         self._revokers: dict[int, Callable[[], object]] = {}
         self._cancellers: dict[tuple[int, int], Callable[[], object]] = {}
         self._ticker = ticker or Ticker()

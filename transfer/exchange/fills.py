@@ -150,7 +150,8 @@ class FillTable:
 
     def __init__(self) -> None:
         self._fills: dict[int, _Fill] = {}
-        self._unfinished: dict[object, tuple[str, Request]] = {}  # These prefill ranks expect requests for further segments.
+        # The prefill ranks that still expect this rank to request further segments of a hand-off.
+        self._unfinished: dict[object, tuple[str, Request]] = {}
         self._commands: list[Command] = []
 
     @property
@@ -166,7 +167,8 @@ class FillTable:
             self._open(self._fills[event.fill], event.ticket)
         elif isinstance(event, GrantEnded):
             self._end_grant(self._fills[event.fill], event.error)
-        elif isinstance(event, Answered):  # Answers and cancellations may concern a fill that has ended.
+        elif isinstance(event, Answered):
+            # An answer or a cancellation is ignored if it arrives after its receive operation has ended.
             if (fill := self._fills.get(event.fill)) and event.source in fill.pending:
                 self._take_answer(fill, event.source, event.answer)
         elif isinstance(event, Arrived):
@@ -180,7 +182,7 @@ class FillTable:
         return self._commands
 
     def close(self, error: KvferryError) -> list[Command]:
-        """Fail all fills, because the rank has left."""
+        """Fail all of the decode rank's pending receives, because the rank has detached."""
         self._commands = []
         for fill in list(self._fills.values()):
             self._fail(fill, error)
@@ -221,7 +223,8 @@ class FillTable:
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
         for address, request in order.sources:
-            if request.action is Action.RETURN:  # The end of a NIXL read does not say whether more requests will follow.
+            # Skip the reports of finished NIXL reads, because they do not say whether the hand-off has more segments.
+            if request.action is Action.RETURN:
                 continue
             key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
             has_more = request.action is Action.WATCH or (order.receive and request.number + 1 < request.num_segments)
@@ -305,7 +308,8 @@ class FillTable:
             reports = reports + answer.reports
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
-        # The reason for staging is added here, because the RPC fallback does not carry it to the prefill side.
+        # Add the reason why no direct path was used to the report here, because the RPC fallback cannot send it to the prefill
+        # side.
         if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

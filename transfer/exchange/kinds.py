@@ -87,7 +87,7 @@ class _ClientPolicy:
         return offer.num_readers
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        return None  # A client's readers do not identify themselves, so any request is accepted.
+        return None  # The receivers of a Python client's hand-off do not identify themselves, so any request is accepted.
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
         for error, field, sent, wanted in (

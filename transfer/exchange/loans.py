@@ -1,4 +1,4 @@
-"""Stands in for the data plane when the decode rank reads by NIXL, so that the state machines see a grant and pushes.
+"""Presents NIXL reads to the hand-off state machines as if they were ordinary grants and outgoing transfers.
 
 A loan is a push that starts by telling the reader which blocks to read, and ends when the reader returns them. It can be aborted
 at once, because the reader discards whatever is not confirmed.
@@ -34,7 +34,7 @@ class _Lending:
         self.end = end
 
     def feed(self, num_layers: int) -> None:
-        """Do nothing, because only complete blocks are lent."""
+        """Ignore the progress of layers, because NIXL reads only blocks whose layers are all complete."""
 
     def abort(self, error: KvferryError) -> None:
         self.end(None, error)
@@ -61,7 +61,7 @@ class Loans:
         on_end: Callable[[KvferryError | None], None],
         exposed: Exposed | None = None,
     ) -> Callable[[], object]:
-        """Issue a ticket that describes the reader's ``exposed`` view. It lets no peer write, so its grant ends at once."""
+        """Issue a ticket that describes the decode rank's cache for a NIXL read. No peer writes, so its grant ends at once."""
         if self._pool is None:
             on_end(make_path_error(DevicePath.NIXL, "the sidecar does not support it"))
         else:

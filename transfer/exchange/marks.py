@@ -35,7 +35,7 @@ class Marks:
     def revoke(self, key: int) -> None:
         if not self.is_revoked(key):
             self._entries[key % _NUM_ENTRIES] = key
-            memory_fence()  # The mark must be visible before the memory is reused.
+            memory_fence()  # The sidecar must be able to see the revocation before this rank reuses the offer's memory.
 
     def is_revoked(self, key: int) -> bool:
         memory_fence()  # The transfer's reads of the KV must complete before the revocation mark is read.

@@ -105,7 +105,7 @@ class Action(IntEnum):
     RETURN = 6
     """Report that the NIXL read of a :class:`Loan` has ended."""
     FINISH = 7
-    """Count a reader of cache groups as served without sending it more, and answer with the offer's metadata."""
+    """Report that a decode rank needs no more KV of any cache group. The answer carries the offer's metadata."""
 
 
 class Loan(Struct, frozen=True, omit_defaults=True):
@@ -215,7 +215,7 @@ class Call(Message, frozen=True, tag=2):
 
 
 class Answer(Message, frozen=True, tag=3):
-    """The outcome of a call or fill, or the progress of a watch.
+    """The response to a request for KV: its final outcome or, for a WATCH request, the blocks that can be supplied so far.
 
     Attributes:
         promised: If set, the watch goes on. It has the number of leading blocks, among those that the reader lacks in each
@@ -244,7 +244,7 @@ class Answer(Message, frozen=True, tag=3):
 
 
 class Cancel(Message, frozen=True, tag=4):
-    """Aborts a call or fill. A fill is still answered, once no peer can write its blocks."""
+    """Aborts a :class:`Call` or a :class:`Fill`. The latter is still answered, once no peer can write its blocks."""
 
     id: int
 
@@ -383,7 +383,9 @@ class Expect(Message, frozen=True, tag=17):
 
 
 class Fill(Message, frozen=True, tag=18):
-    """Opens a grant, if ``receive`` is set, and sends its ticket with each request to the sidecar at that HOST:PORT.
+    """Asks the decode sidecar to fetch KV by sending each request to the prefill sidecar at its HOST:PORT.
+
+    If ``receive`` is set, the sidecar first opens a grant on the destination blocks, and attaches its ticket to the requests.
 
     Attributes:
         num_bytes: If set, what the sources must send in total.
@@ -524,7 +526,7 @@ class Opened(Message, frozen=True, tag=36):
 
 
 class Arrived(Message, frozen=True, tag=37):
-    """A fill's tokens before ``end_token`` are in their blocks. Only its :class:`Answer` verifies and confirms them."""
+    """Tells the decode rank that the KV before ``end_token`` has arrived. It is unverified until the final :class:`Answer`."""
 
     id: int
     end_token: int

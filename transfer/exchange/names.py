@@ -1,4 +1,4 @@
-"""Remembers the hand-offs that are not on offer: those that have ended, and those that a reader has asked for. Pure."""
+"""Remembers the names of hand-offs that have ended, or that a decode rank has requested before they were offered. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _MAX_NAMES = 4096
 
 
 class Names:
-    """The recent hand-off names of one rank. Methods return the ``Expected`` messages to send if the rank waits for a name."""
+    """The hand-off names that one rank has recently ended or been asked for.
+
+    If the rank is waiting for a name, methods return the ``Expected`` messages that notify it.
+    """
 
     def __init__(self) -> None:
         self._ended: dict[RequestId, bool] = {}  # Maps each ended hand-off to whether a new offer of its name is refused.
@@ -34,7 +37,10 @@ class Names:
         return self._causes.get(name)
 
     def admit(self, name: RequestId, *, is_unique: bool, is_repeat: bool = False) -> bool:
-        """Return whether ``name`` may be offered. Unless it ``is_unique``, a decline refuses only its next offer."""
+        """Return whether a hand-off may be offered under ``name``, which a decode rank may already have declined.
+
+        A declined name stays refused if it ``is_unique``. Otherwise only its next offer is refused.
+        """
         if is_repeat and name in self._ended:
             return False
         self._notes.pop(name, None)

@@ -68,7 +68,8 @@ _MAX_SENDS = 4096
 # Two instances that prefill for each other can both run out of blocks. Only expiry breaks that deadlock, so renewals must end.
 _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
-_WHOLE = 1 - 1e-9  # An offer is fully served when its requests' shares add up to 1, less a rounding error.
+# Each request covers a fraction of an offer. The offer is fully served once these add up to 1, less a rounding error.
+_WHOLE = 1 - 1e-9
 # This stands for the decode rank of a request without a ticket, which has no address.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
@@ -97,7 +98,7 @@ class _Offer(Struct, eq=False):
 
 
 class _Ahead(Struct):
-    """The segment that is staged while the one before it is pushed. It ends at the ticket's token ``end``."""
+    """The next segment of a transfer, up to token ``end``, which is downloaded from the GPU while the current one is sent."""
 
     job: int
     end: int
@@ -239,7 +240,8 @@ class OfferTable:
             terms, policy, PageTable(sum(terms.lengths), self._size)
         )
         for send in list(self._waiting[terms.name].values()) if terms.name in self._waiting else ():
-            if send.state is SendState.WAITING:  # An earlier request may have ended the offer.
+            # Check that the request still waits, because matching an earlier one may have failed the offer and all its requests.
+            if send.state is SendState.WAITING:
                 self._match(send, offer)
 
     def _update(self, offer: _Offer, event: m.Pages | m.Layers | m.Resident) -> None:
@@ -361,7 +363,7 @@ class OfferTable:
                 self._match(send, offer)
 
     def _admit_direct(self, call: int, request: Request, ticket: Ticket) -> bool:
-        """Refuse a direct request that this rank cannot serve, and offer the test pattern to a probe."""
+        """Refuse a request for a direct path that this rank cannot serve. If it asks for the path's test pattern, offer that."""
         exposed = self.exposed.get(request.view)
         if obstacle := find_obstacle(exposed, request, ticket):
             self._commands.append(Respond(call, Answer(error=make_path_error(request.path, obstacle), may_retry=True)))
@@ -376,7 +378,8 @@ class OfferTable:
         ticket = send.ticket
         terms = offer.terms
         if ticket is not None and (error := self._find_intrusion(offer, request)):
-            self._fail(send, error)  # Only the foreign request fails, and the offer stays open for its real readers.
+            # A request from an unexpected decode rank fails alone, and the offer stays open for the intended ones.
+            self._fail(send, error)
             return
         self._move(send, SendEvent.OFFERED)
         send.offer = offer
@@ -384,7 +387,7 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # A rank that only watches also counts as a reader, because it leases staging slots for the promised blocks.
+        # A decode rank counts as a reader from its first WATCH request, because it then reserves staging slots for the blocks.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -420,7 +423,7 @@ class OfferTable:
                 self._promise(watch, offer)
 
     def _reject(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
-        """End an offer that does not fit a request, and have that recorded although nothing was sent."""
+        """Fail an offer that does not match a request, and count it as a failed transfer although nothing was sent."""
         target = send.ticket.target if send.ticket else _UNKNOWN_READER
         offer.tallies.setdefault(target, Tally(self._now, send.request.trace))
         self._close(offer, error)
@@ -439,7 +442,7 @@ class OfferTable:
         return is_disjoint and ours.total_layers == theirs.total_layers
 
     def _advance(self, send: _Send, offer: _Offer) -> None:
-        """Take a matched request's next step, if its pages allow one."""
+        """Take the next step of a request that has found its offer, if the blocks that it needs are available."""
         request = send.request
         ticket = send.ticket
         if isinstance(send.action, Finish):
@@ -478,7 +481,8 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
-        if not request.num_blocks and offer.pages.end_token > sum(send.promised):  # Even a late reader gets these first.
+        # Announce the tokens that can be read before the prefill ends first, even to a decode rank that asks only afterwards.
+        if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._commands.append(Respond(send.call, Answer(promised=send.promised)))
         if send.reading.missing and offer.policy.has_cached_prefix:
@@ -497,7 +501,7 @@ class OfferTable:
         return request.block_tokens == self._size and not self._layout.windows
 
     def _choose_source(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Push or stage the next part of a request, if it can be read yet."""
+        """Send the next part of the requested KV, or have the rank download it first. Do nothing if it is not computed yet."""
         try:
             source = self._find_source(send, offer, ticket, send.cursor)
         except ConfigError as error:
@@ -557,7 +561,7 @@ class OfferTable:
             self._push(send, resident.get_blocks(source.runs))
 
     def _choose_group_blocks(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Push the computed blocks of a view that have not been sent. The two sides' tables are aligned at their ends."""
+        """Send a cache group's computed but unsent blocks on a direct path. The two block tables are aligned at their ends."""
         group = self.exposed[send.request.view].group
         size = ticket.layout.block_tokens
         num_wanted = len(ticket.grant.blocks)
@@ -680,7 +684,8 @@ class OfferTable:
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # A direct transfer of one view does not count as serving its reader. The staged requests or FINISH that follow do.
+        # A direct transfer of one part of the cache does not count toward completing the offer. The staged requests or the FINISH
+        # request that the decode rank sends afterwards do.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
@@ -738,7 +743,7 @@ class OfferTable:
             self._refuse(send.action, error)
 
     def _refuse(self, action: Wait, error: KvferryError) -> None:
-        # Routers would take a ProtocolError to mean that the engine is too old for AwaitStart.
+        # Change the error's type, because routers take a ProtocolError to mean that the engine lacks the AwaitStart RPC.
         if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
             error = StaleGrantError(error.what, where=WHERE, why=error.why)
         self._commands.append(Respond(action.call, Answer(error=error)))

@@ -29,7 +29,7 @@ class PageTable:
         self._leases: dict[int, int] = {}  # Maps the first block of each range that occupies staging slots to that range's end.
         self._served: list[Run] = []  # Each entry is a range of tokens that one reader has received or does not need.
         self.resident: PageTable | None = None
-        """The blocks of the rank's own cache, for direct paths."""
+        """The offer's block IDs in the rank's device cache, from which direct paths read."""
         self.is_scattered = False
         """Whether direct paths cannot read the offer, because the layers of some block have different block IDs."""
         self.end_token = 0
@@ -102,14 +102,14 @@ class PageTable:
         return self._states.count(PageState.READY, first, end) == end - first
 
     def count_promised(self, low: int, high: int) -> int:
-        """Return how many leading tokens of [low, high) are promised."""
+        """Return how many leading tokens of [low, high) the rank can supply without another prefill step."""
         unknown = self._states.find(
             PageState.UNKNOWN, min(low // self.block_tokens, len(self._states) - 1), -(-high // self.block_tokens)
         )
         return high - low if unknown < 0 else max(0, unknown * self.block_tokens - low)
 
     def count_readable(self, low: int, high: int) -> int:
-        """Return how many leading tokens of [low, high) can be pushed or staged now."""
+        """Return how many leading tokens of [low, high) can be sent or downloaded from the GPU now."""
         first = min(low // self.block_tokens, len(self._states) - 1)
         states = self._states[first : -(-high // self.block_tokens)]
         if not (num_left := len(states.lstrip(_READABLE))):
@@ -117,7 +117,7 @@ class PageTable:
         return max(0, (first + len(states) - num_left) * self.block_tokens - low)
 
     def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
-        """Return, as ranges of whole blocks, those ``token_runs`` that the rank has not fully promised yet."""
+        """Return the block ranges of those ``token_runs`` that have a block which the rank has not reported yet."""
         runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
         return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 
@@ -125,7 +125,7 @@ class PageTable:
         self._served += token_runs
 
     def take_drained(self, num_readers: int, in_use: Sequence[Run]) -> list[int]:
-        """Give up the staged ranges that all ``num_readers`` readers have received, and return the first block of each."""
+        """Release the staged block ranges that all ``num_readers`` decode ranks have received, and return where each starts."""
         drained = []
         size = self.block_tokens
         for first, end in self._leases.items():

@@ -1,4 +1,4 @@
-"""Decides how much of an offer to promise to a staged reader that watches it. Pure.
+"""Decides how many of an offer's blocks to announce as available to a decode rank that receives by staging. Pure.
 
 A reader gives one credit for everything that is promised. A credit is filled in order, and its end is uploaded only once it is
 complete. Blocks that can be read now would thus wait for the kernels of the others, so they are promised first. The others follow
@@ -16,7 +16,7 @@ from kvferry.transfer.exchange.reading import Run
 def limit_promise(
     pages: PageTable, missing: Sequence[Run], block_tokens: int, previous: Sequence[int], credited: Sequence[Run]
 ) -> tuple[int, ...] | None:
-    """Return the number of blocks to promise in each group, or None if nothing has to be held back.
+    """Return how many blocks of each cache group to announce to a decode rank, or None if all may be announced.
 
     Args:
         missing: The tokens that the reader lacks in each group.

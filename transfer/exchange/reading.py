@@ -24,7 +24,7 @@ Run = tuple[int, int]
 
 
 class Reading(Struct, frozen=True):
-    """The tokens that a reader lacks.
+    """The tokens of an offered prompt that a decode rank has not cached, and therefore requests.
 
     Attributes:
         first: The reader's first missing token.
@@ -38,7 +38,7 @@ class Reading(Struct, frozen=True):
     cached: tuple[Run, ...]
 
     def find_runs(self, first: int, end: int) -> list[Run]:
-        """Return the runs of the offer's tokens that hold the reader's tokens [first, end)."""
+        """Translate the decode rank's tokens [first, end) into ranges of token positions in the offer."""
         runs = []
         start = self.first
         for low, high in self.missing:

@@ -75,7 +75,7 @@ class Cancelled(Struct, frozen=True):
 
 
 class PushEnded(Struct, frozen=True):
-    """The transfer no longer reads its source. It has no report if it never opened."""
+    """An outgoing transfer has ended, and no longer reads its source blocks. It has no report if it never started."""
 
     call: int
     report: HandoffReport | None
@@ -120,7 +120,7 @@ class AbortPush(Struct, frozen=True):
 
 
 class Record(Struct, frozen=True):
-    """Log, count and trace what one reader received of an offer."""
+    """Command to log, count and trace the KV that one decode rank has received of an offer."""
 
     report: HandoffReport
     error: KvferryError | None

@@ -1,4 +1,4 @@
-"""Chooses where the next part of a request is read from: the arena, the device, or slots that the rank must fill first. Pure."""
+"""Chooses where requested KV is read from: shared memory, the GPU, or staging slots that the rank must fill first. Pure."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def remove_run(runs: Iterable[Run], first: int, end: int) -> list[Run]:
 
 
 def _cut_source(state: PageState, runs: list[Run], first: int, num_blocks: int, block_tokens: int, ticket: Ticket) -> Source:
-    """Return as much of ``num_blocks`` source blocks from ``first`` on as fills whole blocks of the ticket."""
+    """Describe ``num_blocks`` source blocks from ``first`` on, shortened to end at a block boundary of the receiver."""
     end = (first + num_blocks) * block_tokens
     theirs = ticket.layout.block_tokens
     end = ticket.grant.tokens if end >= ticket.grant.tokens else end // theirs * theirs
@@ -111,7 +111,7 @@ def _count_leading(states: bytes, *wanted: PageState) -> int:
 
 
 def _take_runs(runs: Iterable[Run], count: int) -> list[Run]:
-    """Return the runs of the first ``count`` positions."""
+    """Truncate a list of [first, end) ranges so that it covers at most ``count`` positions."""
     taken = []
     for first, end in runs:
         if count > 0:

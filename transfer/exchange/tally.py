@@ -12,7 +12,7 @@ __all__ = ["Tally", "sum_reports"]
 
 
 class Tally(Struct):
-    """What one reader has received. Its transfers may overlap, so their times are not simply added."""
+    """The transfers to one decode rank, and the time during which any was running. Overlapping time counts once."""
 
     started_at: float
     trace: dict[str, str] | None

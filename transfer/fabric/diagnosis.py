@@ -111,7 +111,8 @@ def classify(counts: Counts, ambiguous: Collection[Signal] = ()) -> Diagnosis:
     causes = []
     evidence = []
     for rule in _RULES:
-        # A TCP sender learns of ECN marks from ACKs, and counts no received packets.
+        # For TCP, ECN marks are compared with the packets sent, because a sender learns of them from ACKs and counts no received
+        # packets.
         count = counts.get(rule.signal, 0)
         num_packets = counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
         if count >= max(rule.min_count, rule.min_ratio * (num_packets or _ASSUMED_PACKETS)):

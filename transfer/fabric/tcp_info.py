@@ -64,7 +64,7 @@ class TcpConnections:
         self._connections: deque[_Connection] = deque()
 
     def add(self, peer: str, sock: socket.socket) -> None:
-        """Track a connected socket. It may then be closed in favor of a duplicate."""
+        """Track a connected socket. Tracking continues if the caller duplicates its descriptor and closes the original."""
         if name := _read_link(sock.fileno()):
             self._connections.append(_Connection(peer, sock.getsockname()[0], name))
 
@@ -95,7 +95,8 @@ def _subtract(info: _Info, last: _Info) -> Counter[Signal]:
         {
             Signal.SENT_PACKETS: delta.data_segs_out,
             Signal.QUEUED_PACKETS: delta.data_segs_out if is_queueing else 0,
-            Signal.RETRANSMITS: max(0, delta.total_retrans - delta.dsack_dups),  # A D-SACK shows that nothing was lost.
+            # Retransmissions that the peer reported as duplicates (D-SACK) were not losses, so they are subtracted.
+            Signal.RETRANSMITS: max(0, delta.total_retrans - delta.dsack_dups),
             Signal.ACK_TIMEOUTS: max(0, info.retransmits - last.retransmits),
             Signal.ECN_MARKED: delta.delivered_ce,
             Signal.BUSY_MICROSECONDS: max(0, info.busy_time - last.busy_time),

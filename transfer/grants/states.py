@@ -74,7 +74,8 @@ TRANSITIONS: dict[tuple[GrantState, GrantEvent], GrantState] = {
     (_G.GRANTED, GrantEvent.PEER_FAILED): _G.REVOKING,
     (_G.GRANTED, GrantEvent.REVOKED): _G.REVOKING,
     (_G.COMPLETING, GrantEvent.PROTOCOL_ERROR): _G.REVOKING,
-    (_G.COMPLETING, GrantEvent.PEER_FAILED): _G.COMPLETING,  # All pages have arrived, so the writer is no longer needed.
+    # Once all pages have arrived, a failure of the sending peer no longer affects the grant.
+    (_G.COMPLETING, GrantEvent.PEER_FAILED): _G.COMPLETING,
     (_G.COMPLETING, GrantEvent.REVOKED): _G.REVOKING,
     (_G.COMPLETING, GrantEvent.QUIESCED): _G.CHECKING,
     (_G.CHECKING, GrantEvent.PROTOCOL_ERROR): _G.GONE,

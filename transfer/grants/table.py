@@ -160,7 +160,7 @@ class GrantTable:
         return end_token if entry.grant.cached_tokens < end_token < entry.grant.tokens else 0
 
     def find_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Return a grant and the number of leading layers that a writer has completed, if it still awaits checked pages."""
+        """Return an open grant and how many leading layers from ``source`` can be checksummed, or None if none can."""
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
             return None

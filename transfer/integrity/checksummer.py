@@ -162,8 +162,8 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        self._grant = grant  # The grant is narrowed to the tokens that advance_tokens() has not started to hash.
-        self._parts: list[native.Hasher] = []  # These hashers cover the tokens that advance_tokens() has started.
+        self._grant = grant  # The part of the grant whose tokens have not been passed to a hasher yet.
+        self._parts: list[native.Hasher] = []  # The hashers of the leading tokens, which were started early by advance_tokens().
         # The hasher is created on first use, so that planning its ranges delays no page.
         self._hasher: native.Hasher | None = None
         self._step_bytes = self._count_bytes(grant) // self._num_steps
@@ -246,7 +246,9 @@ class RunningChecksums:
 
 
 class _Geometry(NamedTuple):
-    """What the checksums between two pools cover. Unordered layers are hashed in one step.
+    """The layers and bytes that checksums cover in a transfer between two layouts.
+
+    If the layers cannot be hashed in order, they are all hashed in one step.
 
     ``pattern`` has the ranges of a whole block, if all blocks have the same.
     """

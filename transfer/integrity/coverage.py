@@ -61,7 +61,7 @@ class Coverage:
 
     def whole_layers(self, first: int, end: int) -> int:
         """Return the number of leading layers that cover exactly the tokens [first, end)."""
-        # The first band has all such layers, because adjacent layers with equal coverage are merged.
+        # Adjacent layers with equal token ranges are stored as one group, so only the first group has to be checked.
         return self._band_starts[1] if self._intervals[0] == (first, end) else 0
 
     def find_end(self, first: int) -> int:

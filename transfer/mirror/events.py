@@ -63,7 +63,9 @@ class EventReader:
         for event in events:
             kind = event["type"]
             if kind == "BlockRemoved":
-                self.removed_at = now  # An eviction counts even in another tier or cache group, such as a recurrent state.
+                # Record the time of every eviction, even in a tier or cache group that is not mirrored, such as a recurrent
+                # state.
+                self.removed_at = now
                 if self._follows(event):
                     removed += event["block_hashes"]
             elif kind == "AllBlocksCleared":
@@ -82,7 +84,9 @@ class EventReader:
         group = event.get("group_idx") or 0
         if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
             self._group = group
-            if group:  # Group 0 was followed until the full-attention group was known, so its block size is forgotten.
+            # Cache group 0 is mirrored until an event identifies the full-attention group. If that is another one, learn the
+            # block size anew.
+            if group:
                 self.page_tokens = 0
         return group == (self._group or 0)
 
@@ -98,7 +102,8 @@ class EventReader:
             self.page_tokens = size
             self.clear(is_complete=self._has_all_events)
         tokens = _read_tokens(event)
-        if len(tokens) // size != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
+        # An event of sliding-window layers can omit blocks, so that its tokens cannot be matched with its hashes.
+        if len(tokens) // size != len(event["block_hashes"]):
             self.is_complete = False
             return
         new = Segment(_pack_names(event["block_hashes"]), b"", depth=0, salt_digest=0, stored_at=now)

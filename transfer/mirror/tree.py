@@ -61,8 +61,10 @@ class BlockTree:
         # Counts the extra segments that share a router hash although their engine hashes differ.
         self._num_aliases = Counter[int]()
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
-        self._survivors: set[int] = set()  # These blocks were removed once, and stay only because another copy was counted.
-        self._unsettled: set[int] = set()  # Removed blocks in the middle of a segment wait here for the next scan.
+        # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
+        self._survivors: set[int] = set()
+        # Evicted blocks in the middle of a segment. Finding them needs a scan of the tree, so they are removed in batches.
+        self._unsettled: set[int] = set()
         self._changed: set[int] = set()
 
     @property
@@ -153,7 +155,7 @@ class BlockTree:
         self._unsettled |= gone
 
     def remove_survivors(self) -> None:
-        """Remove every block of which a copy was removed, because the copies have turned out to be miscounted."""
+        """Remove the evicted blocks that were kept for a supposed second copy, because the copy counts have proved wrong."""
         for name in self._survivors:
             self._num_copies.pop(name, None)
         self.remove(array("Q", self._survivors).tobytes())
@@ -184,7 +186,7 @@ class BlockTree:
         self._unsettled.clear()
 
     def _remove_whole_segments(self, packed: bytes) -> int:
-        """Remove the segments that ``packed`` ends with, as it does for a node of SGLang's tree.
+        """Remove the segments whose hashes form the end of ``packed``. SGLang evicts such whole segments from its radix tree.
 
         Return the number of blocks left.
         """
@@ -246,7 +248,9 @@ class BlockTree:
         gone.difference_update(names)
 
     def _link(self, *segments: Segment) -> None:
-        """Index segments. With speculative decoding, an engine hash also covers the next token, so two can share a router hash.
+        """Add segments to the tree's lookup tables.
+
+        With speculative decoding, an engine hash also covers the next token, so two segments can share a router hash.
 
         Segments that start with the same hash are cut after it. Their runs are then equal, and each remainder has its own key.
         """

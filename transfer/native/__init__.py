@@ -110,7 +110,7 @@ else:
     create_doorbell = _chosen.create_doorbell
     create_ring = _chosen.create_ring
     call_batched = getattr(_chosen, "call_batched", operator.call)
-    # Optimizations that the fallback lacks are None.
+    # The following optimizations exist only in the native core, and are None with the pure-Python fallback.
     BlockPattern = getattr(_chosen, "BlockPattern", None)
     BlockRuns = getattr(_chosen, "BlockRuns", None)
     Hasher = getattr(_chosen, "Hasher", None)

@@ -138,7 +138,7 @@ class _Session:
         return checked.load((yield from self._run(lambda: self._tls.read(_MAX_RECORD_BYTES))))
 
     def end(self, keeps_tls: bool) -> Steps[Cipher | None]:
-        """Return the session, or else send close_notify and wait for the peer's."""
+        """Return the TLS session if it is to be kept. Otherwise end it by exchanging close_notify with the peer."""
         if keeps_tls:
             return Cipher(self._tls, self._incoming, self._outgoing)
         yield from self._run(self._tls.unwrap)

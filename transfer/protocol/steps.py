@@ -1,4 +1,4 @@
-"""Lets one piece of handshake code run either on a thread of its own or without one while it waits for the peer.
+"""Runs handshakes that are written as generators, so that the same code can block a thread or wait without one.
 
 Such code is a generator that uses a blocking socket. Before each read it yields a :class:`Wait`, which describes the message
 that it will read. The read does not block if the caller resumes the generator only after that message has arrived.
@@ -52,7 +52,7 @@ Steps = Generator[Wait, None, T]
 
 
 def wait_for_frame(seconds: float) -> Wait:
-    """Return the wait for a frame of the data-plane handshake."""
+    """Return what a handshake generator yields to wait for the peer's next frame."""
     return Wait(time.monotonic() + seconds, HEAD_BYTES, lambda header: decode_head(header)[1])
 
 

@@ -231,7 +231,8 @@ class InboundHandshake:
         self, sock: socket.socket, ours: Identity, regions: Regions, peers: Peers, refused: Refused, verify: Verify = Verify.OFF
     ) -> None:
         self._sock = sock
-        self._path = Path.SHM if sock.family == socket.AF_UNIX else Path.TCP  # HELLO may change TCP to RDMA.
+        # A TCP connection may turn out to set up an RDMA link. The peer's HELLO frame then changes this path.
+        self._path = Path.SHM if sock.family == socket.AF_UNIX else Path.TCP
         self._identity = ours
         self._regions = regions
         self._peers = peers
@@ -263,7 +264,8 @@ class InboundHandshake:
             log.debug("could not accept connection %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)
         except KvferryError as error:
-            # A link probe also tries rails that lead nowhere, and reports its own failures.
+            # Log rejected link probes only at debug level. They try unreachable RDMA ports on purpose, and report their own
+            # failures.
             level = logging.DEBUG if self._is_probe else logging.WARNING
             log.log(level, "connection rejected %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)

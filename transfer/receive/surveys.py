@@ -1,4 +1,4 @@
-"""Responds to a peer's survey of RDMA routes, on a thread of its own, because that takes seconds."""
+"""Serves a peer's request to test RDMA routes. That takes seconds, so it runs on a thread of its own."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def serve_survey(sock: socket.socket, identity: Identity, adapters: Adapters, re
         if not survey.requests:
             send_with_descriptors(sock, encode(welcome), [])
             return
-        adapters.request_scan()  # The peer's failures may be due to a change on this host.
+        # Rescan the local RDMA ports, because a change on this host may be why the peer is testing its routes.
+        adapters.request_scan()
         own = cleanup.enter_context(sock.dup())
         threading.Thread(target=_respond, args=(own, welcome, survey), name="kvferry-trial", daemon=True).start()
         cleanup.pop_all()

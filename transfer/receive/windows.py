@@ -56,7 +56,7 @@ def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> 
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        if shifts == [0] or (  # A block-major pool has no repeating sections.
+        if shifts == [0] or (  # A block-major pool keeps each block contiguous, so its byte ranges do not repeat for each layer.
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):
             words = offsets.view(np.uint64), lengths.view(np.uint64)

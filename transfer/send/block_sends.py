@@ -1,4 +1,4 @@
-"""Sends whole blocks that are all ready as one frame, without a session. Most staged transfers are of that kind.
+"""The fast path for a transfer of whole, ready blocks: one frame and no state machine. Most staged transfers take it.
 
 A session exists to cut frames, to share a link and to wind down after a failure. This module handles only the case that needs
 none of that: the frame completes, and its checksums are accepted. On any other event, the link *promotes* the transfer to a
@@ -48,7 +48,7 @@ class BlockSendLink(HandoffLink, Protocol):
 
 
 class BlockSend(Struct, eq=False):
-    """A transfer whose only frame is in flight. It has a ``handoff`` once it has been promoted."""
+    """A single-frame transfer in flight. ``handoff`` is set if it has left the fast path and become a full :class:`Handoff`."""
 
     link: BlockSendLink
     ticket: Ticket
@@ -63,7 +63,7 @@ class BlockSend(Struct, eq=False):
     handoff: Handoff | None = None
 
     def abort(self, error: KvferryError) -> None:
-        """Do what :meth:`Handoff.abort` does."""
+        """Abort the transfer and notify the peer, like :meth:`Handoff.abort`."""
         self.link.promote_sends()
         if self.handoff is not None:
             self.handoff.abort(error)
@@ -114,7 +114,7 @@ class BlockPlanner:
 
 
 class BlockSender:
-    """Submits, ends and promotes the single-frame transfers of one link.
+    """Runs the single-frame transfers of one link, and converts them to full hand-offs when the fast path cannot finish them.
 
     Attributes:
         in_flight: The transfers by batch ID. A link has either these or open hand-offs, never both.
@@ -138,7 +138,7 @@ class BlockSender:
         checksums: RunningChecksums | None,
         on_end: OnEnd,
     ) -> BlockSend | None:
-        """Submit all of a ticket's pages as one frame, or return None if they need a session."""
+        """Submit all of a ticket's pages as one frame, or return None if the caller must open a full hand-off instead."""
         shared = self._shared
         transmitter = shared.transmitter
         planner = self._planner
@@ -168,7 +168,7 @@ class BlockSender:
         return send
 
     def end(self, completion: Completion) -> bool:
-        """End the transfer that a completion belongs to. Return False if it needs a session to do so."""
+        """Finish the single-frame transfer that has completed. Return False if a full hand-off must handle the completion."""
         shared = self._shared
         transmitter = shared.transmitter
         batch_id, status, num_bytes, latency = completion
@@ -179,7 +179,8 @@ class BlockSender:
             return False
         checksums = send.checksums.finish_inline() if send.checksums else ()
         with shared.lock:
-            if (on_end := send.on_end) is None or checksums is None:  # Hashing held no lock, so it may have been promoted.
+            # The lock was released during hashing, so another thread may have converted the transfer to a full hand-off.
+            if (on_end := send.on_end) is None or checksums is None:
                 return False
             self._checksum_sender.enqueue(send.ticket, checksums)
             transmitter.send()
@@ -187,7 +188,7 @@ class BlockSender:
             transmitter.record_rate(num_bytes, latency, now)
             del self.in_flight[batch_id]
             shared.used_at = now
-            send.on_end = None  # The callback usually refers to this transfer, which would be a reference cycle.
+            send.on_end = None  # Drop the callback, which usually refers back to this transfer, to break the reference cycle.
         link = send.link
         grant = send.ticket.grant
         seconds = now - send.started_at
@@ -196,7 +197,7 @@ class BlockSender:
         return True
 
     def promote(self) -> None:
-        """Turn all transfers in flight into hand-offs. The caller must hold the lock."""
+        """Convert all single-frame transfers in flight to full :class:`Handoff` objects. The caller must hold the lock."""
         for batch_id, send in self.in_flight.items():
             ticket = send.ticket
             session = Session(self._layout, ticket, self._source, send.link.path, send.link.detail, send.num_bytes)

@@ -44,7 +44,8 @@ class ChecksumSender:
         shared = self._shared
         grant = ticket.grant
         for first in range(0, len(checksums), MAX_CHECKSUMS):
-            is_placed = getattr(shared.carrier, "needs_placed_checksums", False)  # Only links with several streams have it.
+            # Only a link with several streams can require each checksum message to name its first block.
+            is_placed = getattr(shared.carrier, "needs_placed_checksums", False)
             block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
             message = encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)
             shared.transmitter.control_messages.append(message)
@@ -59,6 +60,7 @@ class ChecksumSender:
             handoff.session.vouched()
             shared.transmitter.send()
             if shared.transmitter.control_messages:
-                shared.carrier.wake()  # The polling thread retries the unsent messages.
+                # Wake the polling thread, so that it retries the control messages that could not be sent now.
+                shared.carrier.wake()
         if handoff.session.state.ended:
             shared.resolve_ended([handoff])

@@ -198,6 +198,7 @@ def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, wher
 
 
 def _raise_refusal(ours: Identity, theirs: Identity, target: NodeAddress, where: Where, error: KvferryError) -> NoReturn:
-    _verify_identity(ours, theirs, target, where)  # Report a mismatch from the local point of view.
+    # Describe a layout or fingerprint mismatch from this side's point of view, instead of the peer's.
+    _verify_identity(ours, theirs, target, where)
     error.where = where
     raise error

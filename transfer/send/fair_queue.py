@@ -97,7 +97,7 @@ class FairQueue(Generic[T]):
         total_weight = sum(queue.weight for queue in self._queues.values() if queue.waiting)
         sender.waiting.popleft()
         sender.start += nbytes / sender.weight
-        if not self._num_waiting:  # No sender is being delayed, so past usage no longer matters.
+        if not self._num_waiting:  # With no sender waiting, the namespaces' past usage no longer matters for fairness.
             self._queues.clear()
             return
         earliest = min(queue.start for queue in self._queues.values() if queue.waiting)

@@ -54,7 +54,8 @@ class FrameSizer:
         self._seconds += now - self._since
         self._since = now
         if latency >= _STALL_SECONDS or (self._bytes >= _SAMPLE_BYTES and self._seconds >= _FRAME_SECONDS / 4):
-            # The frames of different hand-offs are interleaved, and end in quick succession even on a slow link.
+            # Bound the rate by the frame's latency too, because interleaved frames complete in quick succession even on a slow
+            # link.
             rate = self._bytes / max(self._seconds, latency / _MAX_FULL_FRAMES)
             self.scale = max(1, min(MAX_SCALE, int(rate * _FRAME_SECONDS / FRAME_BYTES)))
             self._bytes = 0

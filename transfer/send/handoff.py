@@ -29,7 +29,7 @@ It must not block, because the thread may also serve other links.
 
 
 class HandoffLink(Protocol):
-    """The link that runs a hand-off. The methods of :class:`Handoff` that call it say what each call does."""
+    """The operations that a :class:`Handoff` delegates to its link. The methods of that class document them."""
 
     path: Path
 
@@ -62,7 +62,7 @@ class Handoff:
     """
 
     failing = is_whole = has_claimed_checksums = False
-    oversized = 0  # the batch of its oversized frame in flight
+    oversized = 0  # The batch ID of the hand-off's extra large frame in flight, or 0 if it has none.
     running_checksums: RunningChecksums | None = None
 
     def __init__(
@@ -144,7 +144,7 @@ class Handoff:
         """Complete the future of an ended session. This runs callbacks, so the caller must not hold the link's lock."""
         if self._on_end is not None:
             on_end = self._on_end
-            self._on_end = None  # The callback usually refers to this hand-off, which would be a reference cycle.
+            self._on_end = None  # Drop the callback, which usually refers back to this hand-off, to break the reference cycle.
             on_end(self.session.report(), self.session.error)
         elif self.session.error is not None:
             self._future.set_exception(self.session.error)

@@ -99,7 +99,7 @@ class Link:
         self._sends = self._block_sender.in_flight
         self._timer: Callable[[], float] = lambda: math.inf
         self._timer_at = math.inf
-        self._polled: threading.Event | None = None  # set after the last turn
+        self._polled: threading.Event | None = None  # This event is set once the link has been polled for the last time.
 
     @property
     def where(self) -> Where:
@@ -123,7 +123,7 @@ class Link:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the link has been started and has not had its last turn."""
+        """Whether the link has been started and is still being polled."""
         return self._polled is not None and not self._polled.is_set()
 
     def start(self) -> None:
@@ -131,12 +131,12 @@ class Link:
         self._polled = start_polling(getattr(self.carrier, "native_link", None), self._take_turn)
 
     def join(self) -> None:
-        """Wait for a closed link's last turn, if it was started."""
+        """Wait until polling of a closed link has stopped. Return at once if it never started."""
         if self._polled is not None:
             self._polled.wait()
 
     def set_timer(self, seconds: float, callback: Callable[[], float]) -> None:
-        """Call ``callback`` in a turn after ``seconds``, also on an idle link. It returns the time until its next call."""
+        """Call ``callback`` on the polling thread after ``seconds``, even if the link is idle. It returns its next delay."""
         self._timer = callback
         self._timer_at = self._clock.now() + seconds
         self.carrier.wake()
@@ -189,11 +189,11 @@ class Link:
         checksums: RunningChecksums | None,
         on_end: OnEnd,
     ) -> BlockSend | None:
-        """Submit all of a ticket's pages as one frame, or return None if they need a session."""
+        """Submit all of a ticket's pages as one frame, or return None if the caller must open a full hand-off instead."""
         return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end)
 
     def promote_sends(self) -> None:
-        """Turn the transfers of :meth:`send_blocks` that are in flight into hand-offs."""
+        """Convert the single-frame transfers in flight to full :class:`Handoff` objects."""
         with self._lock:
             if self._sends:
                 self._block_sender.promote()
@@ -257,7 +257,8 @@ class Link:
     def turn(self, seconds: float) -> None:
         """Run one polling iteration: wait up to ``seconds``, process completions and deadlines, and submit queued frames."""
         done = self.carrier.poll(seconds)
-        if has_ended := self.carrier.ended:  # It may have ended since, and its last completions say why.
+        # If the connection has ended since the poll, poll once more, because its last completions give the cause.
+        if has_ended := self.carrier.ended:
             done = [*done, *self.carrier.poll(0.0)]
         elif done and not self._handoffs:
             done = list(filterfalse(self._block_sender.end, done))
@@ -309,7 +310,8 @@ class Link:
             self._shared.error = error
             self._transmitter.stop()
             self._shared.changed.notify_all()
-        self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.
+        # Close the connection before ending any hand-off, because the source blocks of an ended hand-off may be reused.
+        self.carrier.end()
         with self._lock:
             self._transmitter.release()
             lost = list(self._handoffs)
@@ -332,7 +334,7 @@ class Link:
     def _take_turn(self, seconds: float) -> float | None:
         try:
             self.turn(seconds)
-        except Exception as error:  # No caller can report the error.
+        except Exception as error:  # Log the error here, because a polling thread has no caller that could report it.
             log.exception("unexpected error while polling a link %s", shown(peer=self.target))
             self.end(InternalError("sending pages failed", where=self.where, why=f"{type(error).__name__}: {error}"))
         return None if self._shared.error is not None else self.patience()
@@ -343,7 +345,9 @@ class Link:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            if now < self._shared.last_deadline < until:  # The next hand-off with as short a timeout then needs no wake-up.
+            # Poll no longer than until the latest hand-off's deadline, so that a new one with the same timeout need not wake this
+            # thread.
+            if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:
                 if handoff.deadline < until and not handoff.failing:

@@ -18,7 +18,7 @@ from kvferry.transfer.transport import TransportLink
 
 
 class OpenHandoffs:
-    """The state that the parts of a link share.
+    """The open hand-offs of one link, with the lock, connection and send queue that the link's components share.
 
     Attributes:
         lock: The link's lock. It guards this object, the transmitter and the sessions of the hand-offs.
@@ -39,7 +39,8 @@ class OpenHandoffs:
     ) -> None:
         self.carrier = carrier
         self.clock = clock
-        self.lock = threading.RLock()  # Entering it through the condition would cost two Python calls.
+        # Callers take this lock directly, because taking it through its condition variable would cost two more Python calls.
+        self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
         self.handoffs: dict[Handoff, None] = {}
         self.transmitter = Transmitter(carrier, clock, credit, weights, limiter, self.handoffs, self.changed)

@@ -86,7 +86,8 @@ class PeerLinks:
         known = self._peers.get(peer)
         if known is not None and known.state is LinkState.ESTABLISHED:
             return known.state
-        self._prune_expired(now)  # Pruning takes 0.15 ms for 1,000 peers, so established links skip it.
+        # Old entries are not pruned on a request for an established link, because pruning takes 0.15 ms for 1,000 peers.
+        self._prune_expired(now)
         entry = self._peers.setdefault(peer, _Peer())
         before = entry.state
         if before is LinkState.BACKOFF and now < entry.retry_at:

@@ -89,7 +89,7 @@ class Session:
     _error: KvferryError | None = None
     _announced: Coverage | None = None  # The first call to ready() creates this record of the announced pages.
     _num_announced_cells = _arrived_cells = _bytes = _num_pages = 0
-    _num_queued = 0  # The queue's length is counted in frames of the base size.
+    _num_queued = 0  # The amount of queued data, counted in frames of the default size.
     _next: tuple[PagesReady, int, int] | None = None
     _busy_since = _transfer_seconds = 0.0
     _last_ready: float | None = None

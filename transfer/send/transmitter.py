@@ -24,7 +24,7 @@ from kvferry.transfer.transport import Batch, Op, Scope, TrafficClass, Transport
 __all__ = ["TAG", "Transmitter"]
 
 TAG = struct.Struct("<4I")
-"""Tells the receiver what a frame holds: the fields of its ``PagesReady``."""
+"""The format of a frame's tag, which tells the receiver the layers and tokens in it. It has the fields of ``PagesReady``."""
 
 # Delay before resubmitting to a full transport queue, unless a completion arrives first.
 _RETRY_SECONDS = 0.02
@@ -171,7 +171,7 @@ class Transmitter:
         self.control_messages.clear()
 
     def release(self) -> None:
-        """Return the credit of all batches, once the transport connection has ended."""
+        """Return all batches' bytes to the sidecar's budget of bytes in flight, once the connection has ended."""
         self._deferred = None
         self._credit.give(sum(credit for _, _, credit in self._in_flight.values()))
         self._in_flight.clear()

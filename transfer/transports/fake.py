@@ -341,7 +341,7 @@ class FakeLink:
 
 
 def one_by_one(batch: Batch) -> Batch:
-    """Return an equivalent batch with its steps expanded into explicit extents."""
+    """Return an equivalent batch that lists every extent, instead of repeating a list of extents at several offsets."""
     if batch.local_steps is None or batch.remote_steps is None:
         return batch
     local, remote = (

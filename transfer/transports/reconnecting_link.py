@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 RESUME_SECONDS = 0.5
 """Time that a link survives with no connected stream. The peer uses the same grace period."""
 
-# A network failure is detected within 10 s (TCP_USER_TIMEOUT in sockets.py; RDMA devices are faster).
+# Control messages of this age are resent after a stream fails. A network failure is detected within 10 s (TCP_USER_TIMEOUT in
+# sockets.py; RDMA devices are faster).
 _RESEND_WINDOW_SECONDS = 12.0
 _MAX_RECENT_NOTES = 4096
 # Resend in small groups, because the peer treats a burst of control messages as a flood.
@@ -80,7 +81,8 @@ class ReconnectingLink(NativeLink):
         self._error: KvferryError | None = None
         # These control messages were sent, but may not have been delivered.
         self._recent_notes: deque[tuple[float, bytes]] = deque(maxlen=_MAX_RECENT_NOTES)
-        self._resend_queue: deque[bytes] = deque()  # A stream failure may have lost these control messages.
+        # The control messages to send again, because a failed stream may have lost them.
+        self._resend_queue: deque[bytes] = deque()
 
     @property
     def error(self) -> KvferryError | None:
@@ -149,7 +151,8 @@ class ReconnectingLink(NativeLink):
             with self._lock:
                 self._resend_queue.extend(data for _, data in self._recent_notes)
                 self._recent_notes.clear()
-            is_replaced = self.left() >= self._target_streams  # As when a stream has moved to a better port.
+            # A lost stream needs no warning if it has already been replaced, as when it has moved to a better port.
+            is_replaced = self.left() >= self._target_streams
             level = logging.INFO if is_replaced else logging.WARNING
             log.log(level, "streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
             self._start_reconnect()
@@ -233,7 +236,8 @@ class ReconnectingLink(NativeLink):
     def _fail(self, error: BaseException) -> None:
         where = Where(stage=Stage.HANDOFF, peer=str(self._target), path=self._path)
         if not self._stopped.is_set():
-            # The advice of the last attempt would mislead, because it had only what was left of the grace period.
+            # Leave out the last attempt's hint. It would mislead, because that attempt had only the remainder of the time for
+            # reconnecting.
             cause = f"{error.what}: {error.why}".removesuffix(": ") if isinstance(error, KvferryError) else error
             self._error = PeerUnavailableError("the peer was lost", where=where, why=f"reconnecting failed: {cause}")
         self.end()

@@ -60,17 +60,20 @@ class LinkSources:
         with self._lock:
             if sources == self._sources:
                 return
-            if not self._streams.keys() <= descriptors.keys():  # A stream may be newer than the listing.
+            # List the process's sockets again if a stream has connected since the caller listed them.
+            if not self._streams.keys() <= descriptors.keys():
                 descriptors = _list_descriptors()
             self._forget_closed(descriptors)
-            # This includes the streams that are connecting, and those that an earlier move has yet to replace.
+            # Count the connected streams, the one that is connecting, and those that were shut down to move but have not
+            # reconnected.
             num_streams = len(self._streams) + self._is_connecting + len(self._destinations)
             self._is_connecting = False
             vacant = Counter(sources[index % len(sources)] for index in range(num_streams))
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
-                    # The stream is forgotten now, because its descriptor may stay open until after its replacement has connected.
+                    # Stop counting the moved stream now, because its descriptor may stay open until after its replacement has
+                    # connected.
                     del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
                         # The listed descriptor was closed after connecting, so the native core's duplicate has to be found.
@@ -98,7 +101,7 @@ class TcpRails:
             return link
 
     def avoid(self, rails: Collection[AvoidedRail]) -> None:
-        """Replace the set of avoided sources. It is ignored for a peer to which it would leave none."""
+        """Set the source addresses that streams should avoid. They are still used for a peer that no other address reaches."""
         with self._lock:
             if (avoided := frozenset(each for each in rails if each.rail in self.sources)) != self._avoided:
                 descriptors = _list_descriptors()

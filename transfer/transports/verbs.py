@@ -64,7 +64,8 @@ class RdmaTransport(NativeTransport):
         self._rails = rails
         self._clock = clock
         self._lock = threading.Lock()
-        self._searches: dict[NodeAddress, RouteSearch] = {}  # The least recently used peer is first.
+        # The route search of each peer, ordered from the least to the most recently used.
+        self._searches: dict[NodeAddress, RouteSearch] = {}
 
     @property
     def is_absent(self) -> bool:
@@ -114,7 +115,8 @@ class RdmaTransport(NativeTransport):
                 hint = "Test it with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
                 raise ConfigError("no route to the peer works", why=search.explain(), hint=hint)
             num_spare = 0 if only_port else len(ports) - 1
-            # Leave time to try another port. Attempts stop after half of the timeout.
+            # If there are other ports, shorten the test write to leave time for them. No attempt starts after half of the
+            # timeout.
             probe_seconds = min(_PROBE_SECONDS, max(_PROBE_SECONDS, seconds) / 3) if num_spare else _PROBE_SECONDS
             link = _Dialer(self._identity, self._regions, self._clock, endpoint, target, search, only_port, probe_seconds).link
         # The peer may have other ports even if this host has only one.
@@ -139,7 +141,8 @@ class _Dialer:
     def __post_init__(self) -> None:
         adapters = self.regions.adapters
         self._token = ""
-        self._num_attempts = 0  # A version 0.1 target rotates through its ports by attempt number, so failures count too.
+        # Counts all connection attempts, failed ones too, because a version 0.1 peer chooses its port by the attempt's number.
+        self._num_attempts = 0
         self._last_reached = self.endpoint  # The endpoint is narrowed to the address that accepted the previous connection.
         native_link = connect_verbs(self.regions.endpoint)
         self.link = RdmaLink(

@@ -60,11 +60,12 @@ class _Rail:
     source: PortGid
     destination: PortGid | None
     mtu: int
-    used_at: float  # When it connected, or was last seen to have delivered data.
+    used_at: float  # The time at which the rail connected, or was last seen to have delivered data.
     is_draining: bool = False
     is_outdated: bool = False  # An outdated rail still works, but is to be replaced with a better one.
     is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed or its route is dead.
-    suspect_since: float = math.inf  # Since then its route has seemed dead, and it has delivered nothing.
+    # The time since which the rail's route has seemed dead and the rail has delivered nothing, or infinity.
+    suspect_since: float = math.inf
 
 
 class RdmaLink(ReconnectingLink):
@@ -97,7 +98,8 @@ class RdmaLink(ReconnectingLink):
         self._queues: dict[int, _Rail] = {}
         self._queues_lock = threading.RLock()  # Guards _ports, _queues and _ways.
         self._ways: Ways = ()
-        self._peer_layer: LinkLayer | None = None  # This is set if all of the peer's ports have one link layer.
+        # The link layer (InfiniBand or Ethernet) of the peer's ports, if they all have the same one.
+        self._peer_layer: LinkLayer | None = None
         self._is_starting = True
         self._steering = steering or Steering()
         self._ranked_version = -1
@@ -138,7 +140,7 @@ class RdmaLink(ReconnectingLink):
             return self._ports.choose(ways, now)
 
     def _narrow(self, ways: Ways, peer: IPAddress | None, now: float) -> Ways:
-        """Drop the ports that are known not to work. If a transfer is waiting for this rail, keep only the safest."""
+        """Remove the candidate ports that are known not to work. If a transfer is waiting, keep only the likeliest to work."""
         if self._search is None or not self._sources:
             return ways
         sources = [self._sources[str(port)] for port, _ in ways]
@@ -175,7 +177,7 @@ class RdmaLink(ReconnectingLink):
         self._ports.set_tiers({port: rank_route(port, gid, self._steering.gpu, avoided) for port, gid in self._ways})
 
     def _review(self, now: float) -> None:
-        """Follow the changes of this host's ports and of the routes, and keep the search going while the link is in use."""
+        """React to changes of this host's ports and routes, and keep looking for better routes while the link is in use."""
         self._review_at = now + _REVIEW_SECONDS
         version = self._steering.version
         has_changed = self._ranked_version != version
@@ -196,7 +198,7 @@ class RdmaLink(ReconnectingLink):
             self._cut_dead_rails(now)
 
     def _check_unused_rails(self, search: RouteSearch) -> None:
-        """Have the routes of the rails tested that small transfers pass over, because nothing else would show their failure."""
+        """Request route tests for rails that have been idle while others carried data, since no transfer would reveal a fault."""
         self._count_traffic()
         latest = max((rail.used_at for rail in self._queues.values()), default=0.0)
         for rail in self._queues.values():
@@ -323,7 +325,7 @@ class RdmaLink(ReconnectingLink):
                     self._uses.uncounted.add(self._count_traffic)
                 return 0
             self._uses.uncounted.discard(self._count_traffic)
-            self._count_traffic()  # This follows gone_rails(), so ended rails' counts are final.
+            self._count_traffic()  # Count the traffic after collecting the ended rails, so that their byte counts are final.
             gone = [(self._queues.pop(number), WorkStatus(why)) for number, why in ended]
             for rail, why in gone:
                 if rail.is_draining:
@@ -340,7 +342,8 @@ class RdmaLink(ReconnectingLink):
                 log.warning("RDMA rail failed %s", shown(port=rail.port, error=work_error(why, self._where)))
             if not (rail.is_draining or self._stopped.is_set() or why is WorkStatus.REM_ACCESS_ERR):
                 self._report_failure(rail, why)
-        return len(gone)  # A drained rail counts, because it may have had control messages in flight.
+        # Rails that were closed on purpose count as broken too, because control messages in flight on them must be resent.
+        return len(gone)
 
     def _report_failure(self, rail: _Rail, why: WorkStatus) -> None:
         is_transport_error = why not in (WorkStatus.SUCCESS, WorkStatus.WR_FLUSH_ERR)

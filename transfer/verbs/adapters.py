@@ -179,7 +179,7 @@ class Adapters:
         self._opened: list[_Opened] = []
         self._retired: list[_Opened] = []
         self._memories: dict[int, HostMemory | DeviceMemory] = {}
-        self._numa_node: int | None = None  # The node that holds the KV pool.
+        self._numa_node: int | None = None  # The NUMA node that holds the KV pool.
         self._inventory = Inventory(DEFAULT_RDMA)
         self._owners: weakref.WeakSet[_RailOwner] = weakref.WeakSet()
         try:
@@ -290,7 +290,8 @@ class Adapters:
         ports = self.require_ports()
         gpu = self.steering.gpu
         avoided = self.steering.get_avoided(node)
-        if not peer.port:  # Version 0.1 does not report its failures, so only chance takes its retries to another port.
+        # A version 0.1 peer does not report its failed attempts, so its port is chosen without regard to load or to the GPU.
+        if not peer.port:
             return self._use(*choose_inbound(ports, peer, attempt, {}, None, avoided))
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
 

@@ -11,9 +11,9 @@ from kvferry.transfer.verbs.device import IPAddress, LinkLayer
 __all__ = ["QueueAddress"]
 
 MAX_ADDRESSES = 128
-"""The most addresses that a handshake lists."""
+"""The maximum number of RDMA addresses that a handshake lists."""
 MAX_TRIALS = 128
-"""The most routes that one handshake asks a peer to test."""
+"""The maximum number of routes that one handshake asks a peer to test."""
 
 
 class PortGid(NamedTuple):
@@ -90,5 +90,5 @@ class QueueAddress:
 
     @property
     def link_layer(self) -> LinkLayer:
-        """Every active InfiniBand port has a LID, and no RoCE port does."""
+        """The port's link layer, inferred from its LID: every active InfiniBand port has one, and no RoCE port does."""
         return LinkLayer.INFINIBAND if self.lid else LinkLayer.ETHERNET

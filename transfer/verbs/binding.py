@@ -19,8 +19,8 @@ from kvferry.transfer.verbs.libibverbs import abi, objects
 __all__ = ["choose_binding", "load"]
 
 _FOLDERS = (
-    "/usr/lib/python3/dist-packages",  # Debian, Ubuntu
-    f"/usr/lib64/python3.{sys.version_info.minor}/site-packages",  # Fedora, RHEL, SUSE
+    "/usr/lib/python3/dist-packages",  # Debian and Ubuntu install system packages here.
+    f"/usr/lib64/python3.{sys.version_info.minor}/site-packages",  # Fedora, RHEL and SUSE install system packages here.
 )
 _CLASSES = {
     "cq": ("CQ", "CompChannel"),

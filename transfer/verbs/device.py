@@ -35,7 +35,10 @@ _PCI_ADDRESS = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _ROCE_TRAFFIC_CLASS = 106
 """DSCP 26, ECN-capable. UCX has the same default, and switches' RoCE profiles map it to priority 3, which has PFC and ECN."""
 _MAX_GID_GAP = 64
-"""The kernel fills a GID table from the start, so only other namespaces that share a device leave longer gaps in it."""
+"""Reading a GID table stops after this many empty entries.
+
+The kernel fills it from the start, so gaps are longer only if other network namespaces share the device.
+"""
 _UNUSED_GIDS = ("", IPv6Address("::").exploded, IPv6Address("fe80::").exploded)
 
 
@@ -114,7 +117,8 @@ class Port:
     instance: int = field(default=0, compare=False)
 
     def __hash__(self) -> int:
-        return hash((self.device, self.number))  # Hashing the GID table would slow down every poll of a link.
+        # Leave the GID table out of the hash, because ports are hashed on every poll of a link.
+        return hash((self.device, self.number))
 
     @property
     def mbps(self) -> int:
@@ -301,7 +305,8 @@ def _list_dir(folder: Path) -> list[Path]:
 def _read(file: Path | str) -> str:
     """Return a file's stripped text, or "" if it is unreadable, as the attributes of unused GID entries are."""
     try:
-        fd = os.open(file, os.O_RDONLY)  # A GID table has up to 1,024 files, and open() makes twice as many system calls.
+        # Use os.open(), because a GID table has up to 1,024 files and the built-in open() makes twice as many system calls.
+        fd = os.open(file, os.O_RDONLY)
         try:
             return b"".join(iter(lambda: os.read(fd, 1 << 16), b"")).decode(errors="replace").strip()
         finally:

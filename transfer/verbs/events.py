@@ -14,8 +14,10 @@ from kvferry.transfer.verbs.libibverbs import objects
 _NETLINK_RDMA = 20
 _GROUPS = (
     {
-        socket.NETLINK_ROUTE: 0x111,  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR
-        _NETLINK_RDMA: 1 << 3,  # RDMA_NL_GROUP_NOTIFY, on which older kernels send nothing
+        # The netlink groups for changes of interfaces and addresses: RTMGRP_LINK, RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR.
+        socket.NETLINK_ROUTE: 0x111,
+        # The netlink group for changes of RDMA devices, RDMA_NL_GROUP_NOTIFY. Older kernels send nothing on it.
+        _NETLINK_RDMA: 1 << 3,
     }
     if hasattr(socket, "AF_NETLINK")
     else {}
@@ -75,7 +77,8 @@ class PortEvents:
         for instance in self._contexts.keys() - devices.keys():
             self._close_device(instance)
         for instance in devices.keys() - self._contexts.keys():
-            with contextlib.suppress(*_LIBRARY_ERRORS):  # The pools report a device that cannot be opened.
+            # Ignore a device that cannot be opened, because each pool that tries to use it reports that itself.
+            with contextlib.suppress(*_LIBRARY_ERRORS):
                 self._contexts[instance] = objects.Context(devices[instance])
         for fd in self.list_descriptors():
             os.set_blocking(fd, False)

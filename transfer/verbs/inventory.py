@@ -42,14 +42,14 @@ class Inventory:
         self._failures: dict[Port, _Failure] = {}
 
     def update(self, discovered: Sequence[Port]) -> None:
-        """Take the result of a scan. A port that has changed loses its failures."""
+        """Record the ports that a scan of the host has found. Earlier failures of a port that has changed are forgotten."""
         supported = [port for port in discovered if not port.iwarp and port.link_layer is not LinkLayer.UNKNOWN]
         self._lost = []
         if self.selected:
             self._has_had_ports = True
             self._absence = f"{', '.join(map(str, self.selected))} disappeared from this host"
         try:
-            # Losing the ports that are assigned to GPUs is no reason to stop using the others.
+            # Select without the assignment of ports to GPUs, so that the other ports stay in use if the assigned ones disappear.
             selected = select_ports(supported, replace(self._settings, gpu_devices=GpuDevices()))
         except ConfigError as error:
             selected = ()

@@ -78,7 +78,7 @@ class PortChoice:
         return min(ways, key=lambda way: (self._get_failure_time(way[0], now), *self._rank(way[0])))
 
     def choose_safest(self, ways: Sequence[tuple[Port, Gid]], now: float, peer: IPAddress) -> tuple[Port, Gid]:
-        """Like :meth:`choose`, but after a failure to connect, return the port that is most likely to work.
+        """Choose a port like :meth:`choose`, but after a failure to connect, return the one that is most likely to work.
 
         There is no time to try all ports of a fabric that the peer is not on. So prefer a port that has a rail, then one in the
         subnet of the peer's TCP address, then the kind of port that has failed least.

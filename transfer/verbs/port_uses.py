@@ -37,10 +37,11 @@ class PortUses:
         self._lock = threading.Lock()
         self._uses = defaultdict(_Use, {str(port): _Use() for port in ports})
         self._failures: dict[Route, int] = {}
-        self._traffic: dict[Route, tuple[int, float]] = {}  # The least recently used route is first.
+        # The traffic counters of each route, ordered from the least to the most recently used.
+        self._traffic: dict[Route, tuple[int, float]] = {}
 
     def add(self, port: Port) -> None:
-        """List a port that has appeared."""
+        """Start keeping statistics for a port that has appeared."""
         with self._lock:
             self._uses.setdefault(str(port), _Use())
 

@@ -11,7 +11,7 @@ __all__ = ["require_provider"]
 
 _CONFIG_DIR = Path("/etc/libibverbs.d")
 _MIN_VERSION = 44  # This is the oldest rdma-core release that is tested.
-# By the driver of the PCI device: the provider, and the first supported rdma-core that has it.
+# Maps a PCI device's kernel driver to its libibverbs provider, and to the first supported rdma-core release that has it.
 _PROVIDERS = {
     "mlx5_core": ("mlx5", _MIN_VERSION),
     "ice": ("irdma", _MIN_VERSION),

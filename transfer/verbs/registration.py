@@ -49,12 +49,12 @@ def _define_region() -> Any:
     deregister = load_library().ibv_dereg_mr
 
     class Region(MR):  # type: ignore[misc]
-        # pyverbs calls close() once more after the instance's attributes are gone.
+        # This class-level default is needed because pyverbs calls close() once more after the instance's attributes are gone.
         _lock = threading.RLock()
         _field: c_void_p | None = None
 
         def __init__(self, pd: Any, address: int, register: Callable[[int], int | None]) -> None:
-            # The lock makes a protection domain that closes wait until the registration has returned.
+            # Closing the protection domain waits on this lock until a registration in progress has returned.
             self._lock = threading.RLock()
             with self._lock:
                 super().__init__(pd, 1, IBV_ACCESS_LOCAL_WRITE, address=address)

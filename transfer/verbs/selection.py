@@ -94,7 +94,8 @@ def _measure_distance(port: Port, gpu: PciLocation) -> int:
 
 def shuffle_key(seed: str, port: Port) -> int:
     """Return a sort key that orders equal ports differently for each seed, but alike in every process."""
-    return crc32(str(crc32(f"{seed} {port}".encode())).encode())  # One CRC is linear and would favour some ports.
+    # A single CRC would not shuffle evenly, because it is linear and would favour some ports.
+    return crc32(str(crc32(f"{seed} {port}".encode())).encode())
 
 
 def choose_inbound(
@@ -122,7 +123,8 @@ def choose_inbound(
     def order(route: tuple[Port, Gid], *, prefers_rail: bool = True) -> tuple[float, ...]:
         port = route[0]
         tier = rank_route(*route, gpu, avoided)
-        # An equal rate suggests the same fabric. An equal name suggests the same rail, which may not reach the other rails.
+        # Prefer a port like the peer's: an equal link rate suggests the same fabric, and an equal name the same rail, which may
+        # be isolated from the others.
         is_alike = port.mbps == peer.mbps
         is_aligned = prefers_rail and is_alike and str(port) == peer.port
         is_assigned = not prefers_rail and tier.gpu_distance == _ASSIGNED_DISTANCE

@@ -64,7 +64,8 @@ class ServedRail:
         try:
             return self._queue.let_write(self._registered, self.mailbox.ctypes.data, self.mailbox.nbytes)
         except (PeerError, CancelledByCallerError) as error:
-            # A bind is local, so its timeout or flush is a device failure. ConfigError makes the initiator try another path.
+            # Binding a memory window involves no peer, so a timeout or flush is a device failure. ConfigError makes the initiator
+            # try another path.
             what = f"{self._way.adapter.port} cannot bind a memory window"
             raise ConfigError(what, why=f"{error.what}: {error.why}", hint=error.hint) from error
 

@@ -38,11 +38,15 @@ class Steering:
         self._isolated_until = -math.inf
 
     def may_cross_rails(self, now: float) -> bool:
-        """Return whether peers may answer on another rail. Where rails are isolated, each such attempt costs a timeout."""
+        """Return whether a peer may accept a connection on another rail of the fabric. If rails are isolated, that times out."""
         return self._has_crossed or now >= self._isolated_until
 
     def record_connection(self, now: float, *, crossed: bool, was_retry: bool) -> None:
-        """Record a new connection. A retry that stayed on its rail suggests isolation, unless one has ever crossed rails."""
+        """Learn from a new connection whether the fabric's rails can reach each other.
+
+        A connection across rails proves that they can. One that succeeded only as a retry within its rail suggests that they
+        cannot.
+        """
         if crossed:
             self._has_crossed = True
         elif was_retry:

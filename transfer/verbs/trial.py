@@ -34,7 +34,8 @@ class Trial:
         self._port = adapter.port
         self._verbs = adapter.verbs
         self._gid = gid
-        self._pages = np.zeros((3, _PAGE_BYTES), np.uint8)  # Write source, target of the peer's write, read-back buffer.
+        # Three pages: the source of our write, the target of the peer's write, and the buffer for reading back.
+        self._pages = np.zeros((3, _PAGE_BYTES), np.uint8)
         self._pages[0] = np.random.default_rng().integers(1, 256, _PAGE_BYTES, np.uint8)
         with contextlib.ExitStack() as cleanup:
             registered = adapter.register(

@@ -27,7 +27,7 @@ _CHECK_SECONDS = 2.0
 _SCAN_SECONDS = 60.0
 _REQUESTED_SCAN_SECONDS = 10.0
 _SETTLE_SECONDS = 0.05
-"""Events come in bursts, and the kernel updates a GID table shortly after it has announced an address."""
+"""The delay between a port event and the scan. Events come in bursts, and the kernel updates a GID table only after them."""
 _PAUSE_PER_SCAN_SECOND = 10
 """Limits the CPU time of scans on a host whose interfaces change all the time, such as a busy Kubernetes node."""
 
@@ -54,7 +54,8 @@ class PortWatcher:
     def follow(self, adapters: Adapters, settings: RdmaSettings) -> None:
         """Have ``adapters`` use the ports that ``settings`` selects, as they come and go, until it is closed."""
         ports = None
-        with contextlib.suppress(OSError, ValueError):  # The thread repeats the scan.
+        # A failed scan of the ports is ignored here, because the watcher's thread will repeat it.
+        with contextlib.suppress(OSError, ValueError):
             ports = discover(self._root)
         with self._lock:
             if self._wake_fd is None:
@@ -66,7 +67,8 @@ class PortWatcher:
                 self._wake_fd = wake_fd
                 self._peers = KnownPeers()
             adapters.follow(settings, self._peers, self._request_scan)
-            if ports is not None:  # The pool can then say at once why it lacks a port.
+            # Give the pool the scan's result now, so that it can explain a missing port before the watcher's thread has run.
+            if ports is not None:
                 adapters.update(ports)
             self._followers.append(adapters)
             self._has_new_follower = True

@@ -1,4 +1,4 @@
-"""What both clients share: their resources, and the validation and start of each operation."""
+"""The base of the blocking and asyncio clients: their resources, and the validation and start of each operation."""
 
 from __future__ import annotations
 
@@ -50,7 +50,8 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-# This default must not change, because values with other block sizes store the key that they would have with it.
+# The default block size of values. Stored data depends on it: a value with another block size records the key that it would have
+# with this one.
 _VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
@@ -59,7 +60,7 @@ _serving: set[BaseClient] = set()
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """What a connector has its sidecar announce to routers.
+    """The description of an engine that its connector asks the sidecar to announce to routers.
 
     Attributes:
         kind: The router backend that speaks the engine's API.
@@ -162,7 +163,7 @@ class BaseClient:
 
     def __del__(self) -> None:
         """Close in the background, because the garbage collector may run on the client's own thread."""
-        if hasattr(self, "_at_exit") and self._closing is None:  # The constructor may have failed.
+        if hasattr(self, "_at_exit") and self._closing is None:  # The attribute is missing if the constructor has failed.
             closing = self._close()
             atexit.register(closing.result)
             closing.add_done_callback(lambda done: atexit.unregister(done.result))

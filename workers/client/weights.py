@@ -134,7 +134,7 @@ class WeightsSession(PoolSession):
         self._lock = asyncio.Lock()
         self._control = ""
         self._min_blocks = 0
-        self._published = ExitStack()  # This holds the latest published weights, so that only older ones are evicted.
+        self._published = ExitStack()  # Keeps the latest published weights from being evicted, so that only older versions are.
         self._published_handle: Handle | None = None
         self._opened: dict[ExitStack, tuple[Handle, Attachment]] = {}
 
@@ -152,7 +152,8 @@ class WeightsSession(PoolSession):
         handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
         contents = {entry.offset: state_dict[name] for name, entry in entries.items() if entry.nbytes} | {end: manifest}
         async with self._lock:
-            attachment = await self._make_room(handle, 2 * handle.num_blocks)  # The next version will need room too.
+            # Ask for twice the size, so that the next version of the weights fits beside this one.
+            attachment = await self._make_room(handle, 2 * handle.num_blocks)
             with ExitStack() as stack:
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
                 for hold in holds:

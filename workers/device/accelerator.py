@@ -24,7 +24,8 @@ __all__ = ["ADAPTERS", "CudaDevice", "TorchDevice", "copy_gathered", "export_cud
 
 # Bounds the temporary device buffer of a gather or scatter, because engines leave little device memory free.
 _MAX_BUFFER_BYTES = 16 << 20
-# On an H100, batched copies are reported to reach 5 to 7 GB/s below this size and 40 to 52 GB/s above it.
+# The smallest range that is worth a DMA copy of its own. On an H100, batched copies are reported to reach 5 to 7 GB/s below this
+# size and 40 to 52 GB/s above it.
 _MIN_DIRECT_BYTES = 28 << 10
 _MAX_SMALL_DESCRIPTORS = 32  # Up to this many small DMA copies cost less than launching a gather kernel.
 
@@ -116,7 +117,7 @@ class CudaDevice(TorchDevice):
         self._cuda.set_device(self._device)  # Unlike torch.accelerator, this makes the context current on device 0 too.
 
     def record_event(self) -> DeviceEvent:
-        # Waiters for a torch.Event spin on a core, and freeing one opens a context on the freeing thread's device.
+        # Avoid torch.Event: waiting for one spins on a core, and freeing one opens a context on the freeing thread's device.
         event = self._cuda.Event(blocking=True)
         event.record(self._cuda.current_stream(self._device))
         recorded: DeviceEvent = event
@@ -233,7 +234,7 @@ def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
 
 
 class _Bands(NamedTuple):
-    """Equally large parts of a block, each of which is contiguous in a slot. A block-major pool has one.
+    """How a block divides into equal parts (bands) that are each contiguous in host memory. A block-major pool has one band.
 
     Row ``r`` of band ``i`` of block ``b`` is row ``rows[0, i, 0, r] + b * rows[1, i, 0, r]`` of the tensor that spans the whole
     cache.
@@ -254,7 +255,7 @@ def _should_gather(copy: PageCopy) -> bool:
 
 @lru_cache(256)
 def _is_reordered(geometry: Geometry) -> bool:
-    """Return whether some spans are adjacent on the device, and others on the host."""
+    """Return whether both the device and the host have adjacent byte ranges that cannot be merged, as their orders differ."""
     device, _, host, _, sizes = geometry.spans
     return bool(np.isin(device + sizes, device).any() and np.isin(host + sizes, host).any())
 
@@ -306,7 +307,8 @@ def _copy_buffer(
         for first, slot, count in runs:
             host = torch.from_numpy(view_host_memory(address + slot * stride, (count, nbytes), (stride, 1)))
             pairs = [(host, band[first : first + count])]
-            if is_contiguous := host.is_contiguous():  # torch passes strided rows through pageable memory.
+            # Copy contiguous parts separately, because torch would pass a strided copy through slow pageable memory.
+            if is_contiguous := host.is_contiguous():
                 parts = split_at_chunks(host.data_ptr(), host.nbytes, chunk_bytes)
                 pairs = [(host.view(-1)[part], band[first : first + count].view(-1)[part]) for part in parts]
             for target, source in pairs if to_host else map(reversed, pairs):

@@ -1,4 +1,4 @@
-"""Divides a decode rank's load into credits, each of which lets the prefill ranks send into one grant. Pure.
+"""Divides the KV that a decode rank loads into *credits*: batches of blocks that it has room to receive. Pure.
 
 A credit costs both sidecars the same whatever its size. It therefore covers all promised blocks if their slots are free, and
 otherwise one segment.
@@ -30,7 +30,9 @@ Sources: TypeAlias = tuple[tuple[str, Request], ...]
 
 
 class Credit(Struct, frozen=True):
-    """Permission to send ``num_slots`` blocks, which follow the blocks ``before`` in their grant. ``cargo`` is their payload.
+    """One batch of a load: the decode rank's permission to send it ``num_slots`` blocks.
+
+    ``cargo`` says where they go in its cache, and ``before`` lists the blocks that precede them in their grant.
 
     ``has_segments`` means that it covers several segments, of which the first can be uploaded while the others arrive.
     ``on_metadata`` gets the metadata of the answer, if it has any.
@@ -48,7 +50,7 @@ class Credit(Struct, frozen=True):
         return self.sources[0][1].view
 
     def with_offset(self) -> Credit:
-        """Return the credit with a grant that omits the blocks ``before``, which both sidecars would decode and check."""
+        """Return this batch without the list of preceding blocks, which saves both sidecars from decoding and checking it."""
         if not len(self.before):
             return self
         sources = tuple([(address, replace(request, first_block=len(self.before))) for address, request in self.sources])
@@ -72,7 +74,7 @@ class PartlyDirectCredits(Credits):
 
     @abstractmethod
     def list_whole(self) -> list[Credit]:
-        """Return a credit for each part of the load that a direct path can carry."""
+        """Return one batch for each part of the load that a direct path can carry."""
 
     @abstractmethod
     def skip_whole(self, credit: Credit) -> None:
@@ -117,7 +119,7 @@ class BlockCredits:
         return not self._num_left
 
     def get_whole(self) -> Credit:
-        """Return one credit for all missing blocks, as a direct path needs."""
+        """Return all missing blocks as a single batch, because a direct path needs no staging segments."""
         first = self._bounds[0]
         return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
 
@@ -141,7 +143,10 @@ class BlockCredits:
         return Credit(self._blocks[first:end], end - first, sources, before, has_segments)
 
     def _find_promised(self, promised: Sequence[int] | None) -> tuple[int, int]:
-        """Return the first run of blocks that are promised and have not been requested. It may span groups, or be empty."""
+        """Return the first range of blocks that the prefill ranks can supply and that has not been requested.
+
+        It may span cache groups, or be empty.
+        """
         first = end = -1
         for group, cursor in enumerate(self._cursors):
             limit = self._bounds[group + 1]

@@ -68,7 +68,7 @@ class HandoffEngine:
             direct.on_lent = partial(self.run, self._add_exports)
 
     def list_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
-        """Return the rank's ConnectorService, which peers reach only if the sidecar does not serve its offers."""
+        """Return the rank's own hand-off RPC handlers, which peers reach only if the sidecar does not serve hand-offs for it."""
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
@@ -94,7 +94,10 @@ class HandoffEngine:
         return self._local
 
     def use(self, link: Link | None) -> None:
-        """Fail all hand-offs and switch links. The previous one must be closed, and its sidecar unable to write the cache."""
+        """Fail all hand-offs and switch to a new sidecar connection.
+
+        The previous connection must be closed, and its sidecar unable to write the cache.
+        """
         self.run(self._switch, link)
 
     def _switch(self, link: Link | None) -> None:

@@ -34,7 +34,7 @@ Copies: TypeAlias = list[Future[None]]
 
 
 class Memory(Protocol):
-    """Makes blocks readable and writable for the sidecar. A lease's ``slots`` are the blocks of the pool that stand for them."""
+    """Gives the sidecar access to a rank's KV blocks, either in place or through leased staging slots."""
 
     @property
     def max_blocks(self) -> int:
@@ -89,7 +89,7 @@ class ArenaMemory:
 
 
 class _HostCopier(HostDevice):
-    """Host memory whose copies wait for the events of another device."""
+    """The device adapter for KV pages in host memory whose copies must wait for an accelerator's events."""
 
     def __init__(self, bind_thread: Callable[[], None]) -> None:
         self._bind_thread = bind_thread
@@ -136,7 +136,7 @@ class StagedMemory:
         self._waiting: dict[Lease, Callable[[], None]] = {}
 
     def use(self, arena: Bytes | None) -> None:
-        """Move the pool to the start of an arena and pin it in the background."""
+        """Place the staging pool at the start of the sidecar's shared memory, and pin it in the background."""
         previous = self.pool
         self.pool = None
         self._host = []

@@ -1,4 +1,4 @@
-"""Places the pieces of a packed hand-off in staging slots, in the same way on both ranks. Pure.
+"""Computes where slices of KV arrays are packed into staging slots, so that sender and receiver agree. Pure.
 
 A packed hand-off serves caches that do not line up block by block. The reader lists *pieces*, each some shards of one part of an
 array's rows, or *units*. To the sidecars it is an ordinary hand-off of slots.
@@ -47,7 +47,11 @@ class SizedPiece(NamedTuple):
 
 
 class Placement(NamedTuple):
-    """Unit ``i`` of a piece starts at ``offsets[i] + strides[i] * slot`` in the pool, in the grant's slot number ``slots[i]``."""
+    """Where the rows of a slice of KV are packed in the staging pool.
+
+    Row ``i`` is in the grant's slot number ``slots[i]``. If that is ``slot`` in the pool, it starts at byte ``offsets[i] +
+    strides[i] * slot``.
+    """
 
     slots: Indices
     offsets: Indices
@@ -65,7 +69,7 @@ class _Cursor:
         return (self._cell_bytes - self._used) // unit_bytes + (num_cells - self._cell - 1) * (self._cell_bytes // unit_bytes)
 
     def advance(self, unit_bytes: int, num_units: int) -> tuple[Indices, Indices]:
-        """Place ``num_units`` rows of ``unit_bytes``, and return the cell of each and its offset within that cell."""
+        """Reserve room for ``num_units`` rows of ``unit_bytes``, and return the staging page of each and its offset there."""
         numbers = np.arange(num_units)
         overflow = numbers - (self._cell_bytes - self._used) // unit_bytes
         later, within = np.divmod(overflow, self._cell_bytes // unit_bytes)
@@ -129,7 +133,7 @@ def _split(cell_bytes: int, pieces: Iterable[SizedPiece], num_cells: int) -> lis
 
 
 class Move(NamedTuple):
-    """The ``rows`` of ``pages`` that hold a piece, and their place in the slots."""
+    """One copy of a packed hand-off: the ``rows`` of the cache array ``pages``, and their place in the staging slots."""
 
     pages: DevicePages
     rows: Indices
@@ -137,7 +141,7 @@ class Move(NamedTuple):
 
 
 class Packed:
-    """Pieces that have been found in the cache and placed in ``num_slots`` slots."""
+    """The slices of KV in one packed transfer, with their locations in the cache and in ``num_slots`` staging slots."""
 
     def __init__(self, moves: Sequence[Move]) -> None:
         self._moves = moves

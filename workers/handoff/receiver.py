@@ -74,7 +74,7 @@ class _Segment(Struct, eq=False):
     number: int
     lease: Lease = _NO_LEASE
     fill: int = 0
-    uploads: list[Copies] = field(default_factory=list)  # An upload is removed when it ends.
+    uploads: list[Copies] = field(default_factory=list)  # The segment's uploads to the GPU that are still running.
     num_uploaded: int = 0  # The upload of this many leading slots has started.
 
 

@@ -1,4 +1,4 @@
-"""The prefill side of a rank: posts offers, and makes their blocks readable as they are computed."""
+"""The prefill side of a rank: offers prompts' KV to decode ranks, and makes the blocks readable as they are computed."""
 
 from __future__ import annotations
 
@@ -98,21 +98,26 @@ class Sender:
 
     def __init__(self, memory: Memory, outbox: Outbox) -> None:
         self._is_exposed = False
-        self._views: Sequence[m.Exposed] = ()  # These have not been posted yet.
-        self._unexposed: set[int] = set()  # The keys of the offers that were made before the cache was exposed.
+        # The descriptions of the cache for direct paths that have yet to be sent to the sidecar.
+        self._views: Sequence[m.Exposed] = ()
+        # The offers that were made before direct paths were opened, and so did not report their device blocks.
+        self._unexposed: set[int] = set()
         # Early downloads are skipped while readers are expected to use a direct path, as those of the last offer did.
         self._expects_direct = False
         self._memory = memory
         self._outbox = outbox
         self._run = outbox.serial.run
-        self._offers: dict[int, Outgoing] = {}  # An offer stays here until the sidecar has released it.
+        self._offers: dict[int, Outgoing] = {}  # The offers that the sidecar has not released yet, by key.
 
     @property
     def offers(self) -> list[Outgoing]:
         return list(self._offers.values())
 
     def expose(self, exposed: Sequence[m.Exposed]) -> None:
-        """Tell the sidecar how peers can read the cache. That waits for any offers that have not named their blocks to it."""
+        """Tell the sidecar on which direct paths peers can read the cache.
+
+        This is delayed until earlier offers have ended, because the sidecar does not know their device blocks.
+        """
         if not self._is_exposed:
             self._unexposed = set(self._offers)
         self._is_exposed = self._expects_direct = bool(exposed)
@@ -172,7 +177,9 @@ class Sender:
         is_deferred: bool = False,
         end_token: int = 0,
     ) -> None:
-        """Promise blocks that are computed once ``after`` has completed, and that the caller keeps until the offer ends.
+        """Make blocks available to decode ranks once the event ``after`` has completed.
+
+        The caller must keep the blocks in the cache until the offer ends.
 
         The last blocks of cache groups come with the tables of the ``other_groups``. With ``is_deferred``, the sidecar learns of
         the blocks only once they are computed. It would otherwise stage them together with earlier ones, which would then wait.
@@ -252,7 +259,7 @@ class Sender:
                 self._report_downloads(out)
                 if out.num_layers:
                     self._outbox.post(m.Layers(message.key, out.num_layers))
-            case _:  # The offer has been withdrawn.
+            case _:  # Ignore any other message, which concerns an offer that has been withdrawn.
                 pass
 
     def _stage(self, out: Outgoing, staging: _Staging, order: m.Stage) -> None:

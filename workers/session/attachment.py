@@ -62,7 +62,8 @@ _RETRY_SECONDS = 0.2
 # Opening a pool includes allocating it. The caller decides how long to wait, and the keepalive detects a frozen sidecar.
 _OPEN_SECONDS = 86400.0
 _MEMORY_RETRY_SECONDS = 2.0
-# A restarted worker may reconnect before the sidecar has noticed that its predecessor is gone.
+# How long to retry a pool that is still occupied. A restarted worker may connect before the sidecar notices that the old one is
+# gone.
 _STILL_TAKEN_SECONDS = 5.0
 _Locate = Callable[[Path], Awaitable[Path]]
 
@@ -337,7 +338,8 @@ async def keep_attached(
             if loop.time() - taken_since > _STILL_TAKEN_SECONDS:
                 raise
         except MemoryUnavailableError as error:
-            # A lost sidecar's arenas are freed only when every rank has unpinned them, which may be after the next has started.
+            # Retry a lack of memory after a sidecar restart, because the old sidecar's memory is freed only once every rank has
+            # unpinned it.
             if not has_attached or error.where.stage is not Stage.START:
                 raise
             if reported != error.what:
@@ -394,7 +396,8 @@ async def _attach_once(
         framed = await FramedChannel.try_connect(socket_dir) if wants_framed else None
         try:
             arena, doorbell = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
-        except MemoryUnavailableError as error:  # A local shortage of descriptors or address space may pass.
+        except MemoryUnavailableError as error:
+            # Retry, because a local shortage of descriptors or address space may be temporary.
             log.warning("cannot map the sidecar's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
         if worker.gives_blocks:

@@ -36,7 +36,8 @@ SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")
 # The store is allocated on first use, and the transfer pool when a cache is registered.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
-_MAX_PARENT_BYTES = 60  # This leaves room for a pool's sockets within the length limit of a Unix socket path
+# The longest parent directory that leaves room for a pool's sockets within the length limit of a Unix socket path.
+_MAX_PARENT_BYTES = 60
 _STOP_SECONDS = 10.0
 _MIN_PAUSE_SECONDS = 0.5
 _MAX_PAUSE_SECONDS = 30.0

@@ -81,7 +81,7 @@ def _sweep(directory: str) -> None:
     sys.stdin.buffer.read()
     root = Path(directory)
     deadline = time.monotonic() + _RANKS_SECONDS
-    # A sidecar refuses a directory that other users can access, so these sockets belong to other programs.
+    # Leave a directory alone if other users can access it. No sidecar would use it, so its sockets belong to other programs.
     if root.stat().st_mode & 0o077:
         return
     (root / "progress").unlink(missing_ok=True)  # The sidecar reports its start-up progress in this file.

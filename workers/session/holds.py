@@ -52,7 +52,7 @@ class Hold:
         self._namespace = namespace
         self._retention_seconds = retention_seconds
         self._owner = member_owner(request or RequestId(f"client-{secrets.token_hex(8)}"), attachment.attached.membership)
-        # A release waits for this latest gRPC call, which it could otherwise overtake.
+        # The latest gRPC call about these blocks. Releasing them waits for it, because the release could otherwise arrive first.
         self._call: asyncio.Task[Any] | None = None
         self._may_hold = False
 
@@ -112,7 +112,7 @@ class Hold:
         await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
 
     async def commit(self, first: int) -> None:
-        """Seal the blocks from ``first`` on and release the hold, in one call."""
+        """Make the written blocks from ``first`` on visible to readers and release all blocks, in one call."""
         await self._ask_until_admitted(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
         self._may_hold = False
 

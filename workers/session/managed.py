@@ -32,7 +32,9 @@ def derive_token(*identity: object) -> str:
 
 
 class ManagedSidecar:
-    """One rank's part in running its sidecar. Every rank ends with its server, so that none keeps the sidecar's memory mapped.
+    """Runs an engine's own sidecar, as seen from one of its ranks.
+
+    Every rank exits with its API server, so that none keeps the sidecar's memory mapped.
 
     Args:
         options: The operator's options of ``kvferry daemon``. ``KVFERRY_*`` variables supply others.

@@ -71,7 +71,7 @@ class Share:
 
     @property
     def pool_order(self) -> tuple[Axis, ...]:
-        """The axis order in which each rank's heads of a block are few extents, or () if the layout allows no other.
+        """The pool's axis order that keeps each rank's heads most contiguous, or () if the layout's own order must be kept.
 
         If the ranks hold different heads, each head gets a part of the pool to itself. A rank then also pins only its own parts.
         """

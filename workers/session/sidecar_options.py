@@ -45,7 +45,7 @@ def format_flags(options: Mapping[str, object]) -> Iterator[str]:
 
 
 def name_settings(message: str) -> str:
-    """Add to each of the sidecar's flags in ``message`` its name as a setting, which is what the caller wrote."""
+    """Rewrite an error ``message`` so that each sidecar flag also shows the name of the setting that the user wrote."""
 
     def name(flag: re.Match[str]) -> str:
         setting = flag[1].replace("-", "_")

@@ -84,11 +84,11 @@ class Doorbell:
         self._sleeping_word = self._memory[_SLEEPING : _SLEEPING + 4].cast("I")
         self._event = os.dup(event_fd)
         weakref.finalize(self, os.close, self._event).atexit = False
-        # A private eventfd, because the producer could fill the shared one.
+        # wake() uses an eventfd of its own, because the producer process could saturate the shared one.
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         weakref.finalize(self, os.close, self._wake).atexit = False
         self._capacity: int = capacity
-        # Authoritative positions. Each side publishes its own but never reads it back, as the peer can overwrite it.
+        # This side's own copy of the ring positions. It never reads them back from shared memory, which the peer can overwrite.
         self._head = self._head_word[0]
         self._tail = self._tail_word[0]
         self._last_received = float("-inf")  # When drain() last returned announcements.
@@ -113,7 +113,8 @@ class Doorbell:
         self._head_word[0] = head
         memory_fence()
         if self._sleeping_word[0]:
-            # Clearing the flag spares the rest of a burst the system call. The consumer sets it before its next wait.
+            # Clear the consumer's wake-up flag, so that a burst of records costs one system call. The consumer sets it before it
+            # waits again.
             self._sleeping_word[0] = 0
             _signal_event(self._event)
         return True
@@ -190,7 +191,7 @@ def _signal_event(event: int) -> None:
     try:
         os.eventfd_write(event, 1)
     except BlockingIOError:
-        return  # A full eventfd is already signaled.
+        return  # If the write would block, the eventfd's counter is full, so its reader will wake up anyway.
 
 
 def _clear_event(event: int) -> None:

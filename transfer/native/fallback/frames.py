@@ -41,7 +41,7 @@ __all__ = [
 MAGIC = 0x3142564B
 SLICE_EXTENTS = 1024
 SLICE_BYTES = 1 << 20
-# Limits on incoming frames. They are looser because a peer may slice its batches differently.
+# Limits on incoming frames. They exceed those on outgoing frames, because a peer may slice its batches differently.
 MAX_SLICE_BYTES = 16 << 20
 MAX_SLICES = 1 << 22
 MAX_NOTE_BYTES = 64 << 10

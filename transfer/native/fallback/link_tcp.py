@@ -49,7 +49,7 @@ class _Stream:
         self.reader = StreamReader(sock, self._parse())
         self.writer = StreamWriter(sock, self._pull)
         self.mask = select.EPOLLIN
-        self.note: bytes | None = None  # The note being sent, kept for retransmission.
+        self.note: bytes | None = None  # The control message that is being sent, kept in case it must be retransmitted.
 
     def receive(self) -> None:
         """Process the available replies. Raises OSError if the stream failed, or MalformedError on a protocol violation."""
@@ -138,11 +138,11 @@ class TcpLink(Link):
         with self._hub.lock:
             return [(stream.moved, stream.seconds) for stream in self._streams.values()]
 
-    # Callbacks for _Stream.
+    # The link's TCP streams call the following methods.
 
     def next_frame(self, stream: _Stream) -> Outgoing | None:
         stream.note = None
-        # One stream carries all notes, to keep them in order.
+        # One stream carries all control messages, to keep them in order.
         if self._notes and stream is next(iter(self._streams.values())):
             stream.note = data = self._notes.popleft()
             return Outgoing([memoryview(encode_command(Command(Kind.NOTE, slices=0, nbytes=len(data))) + data)])

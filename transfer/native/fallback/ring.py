@@ -60,7 +60,7 @@ _MAX_BODY_BYTES = SLICE_EXTENTS * EXTENT_BYTES + MAX_NOTE_BYTES
 _MIN_RING_BYTES = 2 * (COMMAND_BYTES + SLICE_EXTENTS * EXTENT_BYTES)
 _SIZE = struct.Struct("<I")
 _WORD = 1 << 64
-_WAKE_ON_ANY = 1  # The sleeper wants a wake-up for every entry.
+_WAKE_ON_ANY = 1  # With this value, the waiting side of the ring asks to be woken for every new entry.
 
 
 def create_ring(sq_bytes: int = 1 << 20, cq_entries: int = 4096) -> tuple[int, int, int]:
@@ -98,7 +98,8 @@ class Ring:
             sealed = False
         if not sealed:
             raise ValueError("the ring descriptor must be a sealed memfd")
-        start = os.pread(fd, _PREAMBLE.size, 0)  # Read once, because the peer can modify the header.
+        # The ring's geometry is read only once, because the peer can modify the shared header.
+        start = os.pread(fd, _PREAMBLE.size, 0)
         magic, version, sq_bytes, cq_entries = _PREAMBLE.unpack(start) if len(start) == _PREAMBLE.size else (0, 0, 0, 0)
         compatible = magic == _MAGIC and version == _VERSION and _are_valid_sizes(sq_bytes, cq_entries)
         if not compatible or os.fstat(fd).st_size != _segment_bytes(sq_bytes, cq_entries):
@@ -247,7 +248,8 @@ class CommandReader:
             (size,) = _SIZE.unpack_from(self._ring.bytes, at)
             if size < 8 or size % 8 or size > min(filled, to_end):
                 raise MalformedError(f"invalid ring entry size of {size} bytes")
-            entry = bytes(self._ring.bytes[at : at + size])  # Validate a copy, which the peer cannot modify.
+            # Copy the command out of shared memory before validating it, so that the peer cannot change it afterwards.
+            entry = bytes(self._ring.bytes[at : at + size])
             if size < COMMAND_BYTES or entry[4] == Kind.PAD:
                 if size != to_end:
                     raise MalformedError("a padding entry does not extend to the end of the ring")
@@ -320,7 +322,7 @@ class RingEvent:
         self._writable.register(self.fd, select.POLLOUT)
 
     def raise_it(self) -> None:
-        if self._writable.poll(0):  # A full eventfd is already signaled.
+        if self._writable.poll(0):  # If the write would block, the eventfd's counter is full, so its reader will wake up anyway.
             os.eventfd_write(self.fd, 1)
 
     def close(self) -> None:

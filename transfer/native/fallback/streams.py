@@ -46,7 +46,7 @@ class Fill:
         return self.views[self.first : self.first + _MAX_IOVECS]
 
     def divert(self) -> None:
-        """Release the buffers and discard the remaining bytes."""
+        """Stop writing to the destination buffers, and discard the bytes that have yet to arrive."""
         self.diverted = True
         self.views = []
         self.owner = None

@@ -1,4 +1,7 @@
-"""The classes of pyverbs that kvferry uses, with the same names and arguments. Only a region closes when it is dropped."""
+"""Stand-ins for the pyverbs classes that kvferry uses, with the same names and arguments.
+
+Only a memory region is closed when it is garbage-collected.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,8 @@ __all__: list[str] = []
 
 QPAttr = abi.IbvQpAttr
 QPCap = abi.IbvQpCap
-_INIT_ATTRIBUTES = 0x39  # STATE, ACCESS_FLAGS, PKEY_INDEX and PORT, which ibv_modify_qp(3) requires for the state INIT
+# The attribute mask that ibv_modify_qp(3) requires for the INIT state: STATE, ACCESS_FLAGS, PKEY_INDEX and PORT.
+_INIT_ATTRIBUTES = 0x39
 
 
 class PyverbsRDMAError(Exception):
@@ -85,7 +89,7 @@ def is_name_stale(name: str) -> bool:
     try:
         with _hold_devices() as devices:
             return any((device.name == name) != (device.first_name == name) for device in devices)
-    except (OSError, AttributeError, PyverbsRDMAError):  # Opening the device reports these errors.
+    except (OSError, AttributeError, PyverbsRDMAError):  # Errors are ignored here, because opening the device will report them.
         return False
 
 
@@ -123,7 +127,8 @@ class Context(_Resource):
 
     def __init__(self, name: str) -> None:
         self.lock = threading.RLock()
-        self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()  # The oldest resource is first.
+        # The device's open resources, in the order of their creation.
+        self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()
         library = load_library()
         with _hold_devices() as devices:
             named = [device.pointer for device in devices if device.name == name]
@@ -146,7 +151,7 @@ class Context(_Resource):
 
     def query_pkey(self, port: int, index: int) -> int:
         """Return a partition key in network byte order."""
-        # ibv_query_pkey reads the same file, but under the device's first name.
+        # Read the partition key from sysfs, because ibv_query_pkey would look under the old name of a renamed device.
         with self.lock:
             if not self._pointer:
                 raise PyverbsRDMAError("using a closed Context", errno.EBADF)

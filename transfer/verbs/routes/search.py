@@ -1,4 +1,4 @@
-"""Answers a link's questions about its routes, and runs the surveys that find them in the background."""
+"""Tells a link which RDMA routes to its peer work, and tests routes in the background. A round of tests is a *survey*."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ _MAX_COUNT = 0xFFFF
 
 
 class Source(NamedTuple):
-    """A local port with its best GID. ``failed_at`` is minus infinity if that is proven or has not failed lately."""
+    """A local port with its best GID for a peer.
+
+    ``failed_at`` is minus infinity if it is known to work or has not failed lately.
+    """
 
     port: Port
     gid: Gid
@@ -53,7 +56,7 @@ class Source(NamedTuple):
 
 
 class _Summary(NamedTuple):
-    """The outcomes of a search's routes as of ``state``. Every link on TCP asks for them once a second."""
+    """A cached summary of which RDMA routes work, valid while ``state`` is unchanged. Links on TCP read it every second."""
 
     state: object
     has_working: bool
@@ -84,7 +87,7 @@ class RouteSearch:
         self._lock = self._peer.lock
         self._table = self._peer.table
         self._addresses: tuple[PortAddress, ...] | None = None
-        # This is the peer's change counter as of _addresses, or -1 if the addresses must be fetched again.
+        # The peer's change counter when its RDMA addresses were last fetched, or -1 if they must be fetched again.
         self._num_changes = -1
         self._peer_problem = ""
         self._routes: list[Route] = []
@@ -104,7 +107,7 @@ class RouteSearch:
         return self._get_addresses() is not None
 
     def list_sources(self, ports: Sequence[Port]) -> list[Source]:
-        """Return each port that has a GID, with one that is proven, or else the one that failed longest ago."""
+        """Return each port with its best GID: one that is known to reach the peer, or else the one that failed longest ago."""
         sources = []
         now = self._clock.now()
         with self._lock:
@@ -128,7 +131,7 @@ class RouteSearch:
             return {each.port: each.mtu for each in self._get_addresses() or () if each.key in reached}
 
     def guide(self, queue: QueueAddress) -> QueueAddress:
-        """Add what is known to the address of a new rail, so that the peer accepts it on a port and GID that work."""
+        """Add the known route results to a new rail's handshake address, so that the peer picks a port and GID that work."""
         source = queue.key
         with self._lock:
             destinations = self._list_destinations() or []
@@ -142,7 +145,8 @@ class RouteSearch:
                 return replace(queue, excluded=excluded, num_failures=0, num_link_failures=0)
             if self._is_probe:
                 return queue
-            # The peer rotates through its ports by these counts, so they must outlive the link.
+            # Failure counts come from the route table, which outlives the link, because the peer uses them to rotate through its
+            # ports.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
         # If every port of the peer has failed, the addresses that have worked before are allowed again.
@@ -156,7 +160,7 @@ class RouteSearch:
         )
 
     def record_addresses(self, addresses: tuple[PortAddress, ...] | None) -> None:
-        """Record the peer's RDMA addresses from a WELCOME frame. A release without surveys sends none."""
+        """Record the peer's RDMA addresses from a WELCOME frame. Earlier releases, which cannot test routes, send none."""
         peer = self._peer
         with self._lock:
             if addresses is None:
@@ -187,7 +191,7 @@ class RouteSearch:
         self.relist()
 
     def request_test(self, source: PortGid, destination: PortGid) -> None:
-        """Have the next survey test a rail's route, unless it has worked lately or the peer has no surveys."""
+        """Schedule a test of a rail's route, unless it has worked lately or the peer does not support route tests."""
         with self._lock:
             if self.has_surveys:
                 self._table.request_test((source, destination), self._clock.now())
@@ -198,7 +202,7 @@ class RouteSearch:
         self.advance()
 
     def has_route(self) -> bool:
-        """Return whether a rail is likely to connect, or whether only an attempt can tell and one is due."""
+        """Return whether to try RDMA now: a route probably works, or the peer cannot test routes and a retry is due."""
         now = self._clock.now()
         with self._lock:
             if self._target in self._peer.without_surveys:
@@ -217,9 +221,10 @@ class RouteSearch:
             return addresses is not None and all(each.port != destination.port for each in addresses)
 
     def is_hopeless(self) -> bool:
-        """Return whether surveys, which are still running, have shown that no route works."""
+        """Return whether the continuing route tests have so far shown that no RDMA route to the peer works."""
         with self._lock:
-            if self._addresses is None:  # A pool that has not connected yet relies on the surveys of the others.
+            # A pool that has not connected to this peer yet relies on the route tests of the process's other pools.
+            if self._addresses is None:
                 is_current = self._get_addresses() is not None and self._clock.now() < self._peer.listed_at + _RELIST_SECONDS
                 is_current &= self._table.is_searching and not self._is_probe
             else:
@@ -230,7 +235,7 @@ class RouteSearch:
             return all(self._table.get_outcome(*route).num_failures >= _MIN_CONCLUSIVE_FAILURES for route in likeliest)
 
     def explain(self) -> str:
-        """Return why no route works, or "" if one does or the surveys cannot tell."""
+        """Return why no RDMA route works, or "" if one does or the route tests are inconclusive."""
         with self._lock:
             addresses = self._get_addresses()
             if addresses is None or self._has_working_route():
@@ -266,11 +271,11 @@ class RouteSearch:
                 self._schedule(0.0)
 
     def stop(self) -> None:
-        """End the background work after the current survey."""
+        """Stop testing routes in the background once the current round of tests has ended."""
         self._wanted_until = -math.inf
 
     def _rank_source(self, source: Source) -> tuple[bool, bool, float]:
-        # Surveys will find any other GID that works, so until then the best guess is one that has carried a rail.
+        # Prefer a GID that has connected before. If another one works, the background route tests will find it.
         attempts = self._table.get_attempts(PortGid(str(source.port), source.gid.raw))
         if self.has_surveys:
             return not source.is_proven, not attempts.has_worked, 0.0

@@ -41,7 +41,7 @@ class _End(NamedTuple):
 
 
 class _Ends:
-    """The queue pairs of one side, and its page's registration on each device."""
+    """One side's resources for testing routes: its queue pairs, and the test page's registration on each device."""
 
     def __init__(self, adapters: Adapters, *, is_target: bool) -> None:
         self._adapters = adapters
@@ -102,7 +102,7 @@ class Survey:
 
 
 class ServedSurvey:
-    """The target's end of a test of RDMA routes. It takes as many of the first ``requests`` as the process has room for."""
+    """The target's end of a test of RDMA routes. It serves the leading ``requests``, up to the process's limit."""
 
     def __init__(self, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
         self._ends = _Ends(adapters, is_target=True)

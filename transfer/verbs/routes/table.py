@@ -21,8 +21,9 @@ _MAX_RETEST_SECONDS = 6.0
 _RECHECK_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _LIKELY_SHARE = 1 / 4
-"""The part of each survey that goes to the likeliest routes. The rest goes to those that have waited longest."""
-# A peer without surveys is tested by connecting, which blocks one of its handshake threads and logs a warning there.
+"""The share of each round of route tests that goes to the likeliest routes. The rest goes to those that have waited longest."""
+# The shortest pause between connection attempts to a peer that cannot test routes. Each attempt blocks one of its handshake
+# threads and logs a warning there.
 _MIN_REDIAL_SECONDS = 4.0
 _MAX_REDIAL_SECONDS = 120.0
 _MAX_KNOWN_REDIAL_SECONDS = 15.0
@@ -78,7 +79,7 @@ class RouteTable:
         self.start_search(now)
 
     def record_trial(self, route: Route, why: str, now: float) -> None:
-        """Record the result of a survey. ``why`` is empty if the route works."""
+        """Record the result of testing one route. ``why`` is empty if the route works."""
         if why and route in self.requested and self.get_outcome(*route).is_working:
             self.start_search(now)
         self.requested.discard(route)
@@ -95,7 +96,7 @@ class RouteTable:
             self.requested.add(route)
 
     def start_search(self, now: float) -> None:
-        """Have routes tested from now on, and the working ones once more."""
+        """Start testing routes, including one more test of those that are believed to work."""
         self.version += 1
         self.is_searching = True
         self._stale_before = now
@@ -126,7 +127,7 @@ class RouteTable:
         return failed_at if now - failed_at < _FORGET_SECONDS else -math.inf
 
     def is_redial_due(self, source: PortGid, now: float) -> bool:
-        """Return whether it is time to try ``source`` toward a peer that cannot be surveyed."""
+        """Return whether it is time to connect from ``source`` again, to a peer that does not support route tests."""
         attempts = self.get_attempts(source)
         limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
         return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
@@ -149,7 +150,9 @@ class RouteTable:
                 is_due = outcome.tested_at < self._stale_before
             elif source.port not in local_ports or destination.port not in remote_ports:
                 is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
-            else:  # Both ports are in use. The result only gives the peer more choice, such as the port beside its GPU.
+            else:
+                # Both ports already have a working route, so retest this one rarely. It would only give the peer more choice of
+                # ports.
                 is_due = source in sources and age >= _FORGET_SECONDS
             if is_due or (source, destination) in self.requested:
                 due.append((source, destination))
@@ -171,7 +174,7 @@ class RouteTable:
         self._routes.setdefault(source, {})[destination] = Outcome(now, has_worked=True)
 
     def _expire_failures(self, local_port: str, remote_port: str, now: float) -> None:
-        """Have the other routes of two ports tested again, because one of the ports has recovered."""
+        """Schedule new tests of the failed routes that use either of two ports, because one of the ports has recovered."""
         for source, routes in self._routes.items():
             for destination, outcome in routes.items():
                 is_related = source.port == local_port or destination.port == remote_port

@@ -1,4 +1,4 @@
-"""Splits a load into cache groups into batches, and checks the block counts that its senders report. Pure.
+"""Divides the receive of several cache groups into batches, and checks the block counts that its senders report. Pure.
 
 A load proceeds in rounds. Each early round takes the first group's blocks that have been written since, and the last takes all
 that is left. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1. The number of rounds is not
@@ -57,7 +57,8 @@ class GroupCredits(PartlyDirectCredits):
         self._max_slots = max_slots
         self._round = 1  # This is the number of the next round of requests, or 0 after the last round.
         self._num_planned = 0  # Earlier rounds have requested this many leading blocks of the first group.
-        # Each queued batch has the index of its source, and that source's request followed by the releases of unneeded sources.
+        # The batches to request next. Each has its sender's index and its requests, which also release any senders that are not
+        # needed.
         self._turns: deque[tuple[int, Sources]] = deque()
         self._metadata: dict[int, bytes] = {}
         if not self._has_blocks():
@@ -68,7 +69,10 @@ class GroupCredits(PartlyDirectCredits):
         return not (self._round or self._turns)
 
     def list_whole(self) -> list[Credit]:
-        """Return one transfer for each set of arrays that a direct path can fill. Its requests announce that more will follow."""
+        """Return one transfer for each set of arrays that a direct path can fill.
+
+        None of them ends the hand-off on its sender.
+        """
         whole = []
         sources = self._sources
         for view, shares in groupby(sorted(self._shares, key=self._get_view), self._get_view):
@@ -140,14 +144,15 @@ class GroupCredits(PartlyDirectCredits):
         if self._has_direct:
             self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
-        # Only the sources of the first group get requests before the last round.
+        # Until the last round of requests, only the senders of the first cache group are asked for KV.
         page_sources = {share.source for share in self._shares if not share.group}
         # The sources take turns, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            number = index + (num_segments - len(own)) * is_last  # Only a source's very last request has the last segment number.
+            # Number the segments so that only the final request to a sender has the last number.
+            number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))
             releases = []

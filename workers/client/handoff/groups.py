@@ -82,7 +82,7 @@ class GroupRank(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The ``shards`` of one ``part`` of an ``array`` that a rank takes from a ``source``. An empty range means whole pages."""
+    """The part of one cache ``array`` that this rank receives from one sender. Empty ``shards`` stand for whole pages."""
 
     group: int
     array: int
@@ -177,13 +177,16 @@ class GroupedCache:
                 raise make_length_error(group, sent[group], len(tables[group]))
 
     def assign(self, sources: Sequence[GroupRank]) -> list[Share]:
-        """Return what this rank takes from each source. Raises LayoutMismatchError if shards are missing."""
+        """Return which shards of which arrays this rank receives from each sender.
+
+        Raises LayoutMismatchError if any is missing.
+        """
         return self._assign(tuple(sources))
 
     def plan(
         self, shares: Sequence[Share], tables: Sequence[Indices], span: range, max_slots: int, *, has_others: bool
     ) -> dict[int, list[tuple[Piece, ...]]]:
-        """Return each source's pieces, in batches of at most ``max_slots`` staging slots.
+        """Return the slices of KV to request from each sender, in batches of at most ``max_slots`` staging slots.
 
         They cover the blocks in ``span`` of the first group, and with ``has_others`` all blocks of the other groups.
         """

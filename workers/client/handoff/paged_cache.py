@@ -161,7 +161,7 @@ class PagedCache:
         return Job(self._session.context.jobs, f"waiting for the receiver of {name}", work, timeout)
 
     def notify(self, name: str, sources: Sequence[str], note: bytes = b"") -> Job[None]:
-        """Complete :meth:`expect` on ranks that need not send, because others hold the same KV."""
+        """Send only a note, which completes :meth:`expect`, to ranks whose KV is not needed because others hold the same."""
         return self._call_each(sources, _check_name(name), Action.NOTIFY, _check_note(note))
 
     def decline(self, name: str, sources: Sequence[str]) -> Job[None]:
@@ -254,7 +254,7 @@ class OutgoingHandoff(_Handoff):
         self._num_blocks = num_blocks
         self._num_written = [0] * session.worker.layout.layers
         self._table = np.empty((len(self._num_written), self._num_blocks), np.int64)
-        # Each write whose blocks are not all offered yet has its end position and its device event here.
+        # The end position and device event of each write() whose blocks have not all been offered to receivers yet.
         self._events: list[tuple[int, DeviceEvent]] = []
         self._metadata = b""
         self._out = Outgoing(terms, lambda reports, error: self._verdict.set_result((reports, error)))
@@ -302,7 +302,8 @@ class OutgoingHandoff(_Handoff):
             self._metadata = add_lengths(tables, self._metadata) if end == self._num_blocks else self._metadata
         self._num_written[layers.start : layers.stop] = [end] * len(layers)
         self._events.append((end, self._session.copier.device.record_event() if after is None else after))
-        if (stop := min(self._num_written)) > start:  # Blocks move once all their layers are written.
+        # A block is offered to receivers only once all its layers have been written.
+        if (stop := min(self._num_written)) > start:
             event = join_events([event for _, event in self._events])
             table = self._table[:, start:stop]
             self._events = [each for each in self._events if each[0] > stop]

@@ -119,7 +119,8 @@ class TransferSession(PoolSession):
                 self.engine.use(self._link)
 
     async def open_pool(self, socket_dir: Path) -> Path:
-        await self._endpoint.close()  # Channels to a lost sidecar would wait before they reconnect.
+        # Close the previous session's gRPC channels, which would otherwise reconnect only after their backoff.
+        await self._endpoint.close()
         pools = await self._endpoint.register(socket_dir)
         if not pools.connector:
             raise ConfigError("hand-offs need a sidecar with a TCP control address", hint="Set its --listen to HOST:PORT.")

@@ -69,7 +69,7 @@ def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, 
 
     The writes to each group of overlapping tensors are rehearsed in scratch memory and read back.
     """
-    # Tensors that are tied on both sides are one write.
+    # Tensors that share memory both here and in the published weights count as a single write.
     writes = {(_View.of(tensor), entries[name].offset): name for name, tensor in state_dict.items() if tensor.nbytes}
     for group in _group_by_span({name: view for (view, _), name in writes.items()}):
         if len(group) == 1 and not any(view.may_overlap_itself for view in group.values()):

@@ -171,7 +171,8 @@ def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> N
     import torch
 
     bind_thread(dst if isinstance(src, np.ndarray) else src)
-    step = max(1, (16 << 20) // src[0].nbytes)  # Engines leave little device memory for the temporary tensor.
+    # Copy in bounded steps, because engines leave little device memory for the temporary tensor.
+    step = max(1, (16 << 20) // src[0].nbytes)
     with torch.inference_mode():
         for first in range(0, len(src_rows), step):
             rows = src[src_rows[first : first + step].tolist()]

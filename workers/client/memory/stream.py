@@ -20,7 +20,8 @@ class BlockStream:
 
     def __init__(self, memory: Bytes, blocks: Sequence[BlockId], block_bytes: int) -> None:
         starts = [place for place, block in enumerate(blocks) if not place or block != blocks[place - 1] + 1]
-        self._offsets = [start * block_bytes for start in starts]  # Each run of consecutive blocks starts at one of these.
+        # The offset in the byte stream at which each run of consecutive blocks starts.
+        self._offsets = [start * block_bytes for start in starts]
         self._runs = [
             memory[blocks[start] * block_bytes : (blocks[end - 1] + 1) * block_bytes]
             for start, end in zip(starts, [*starts[1:], len(blocks)], strict=True)

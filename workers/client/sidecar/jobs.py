@@ -96,7 +96,8 @@ class Job(Generic[T]):
     def _cancel(self, error: KvferryError) -> None:
         if self._error is None:
             self._error = error
-            self._jobs.loop.call_soon(self._task.cancel)  # The task must start first, or its cleanup would never run.
+            # Cancel the task only after it has started, because its cleanup would otherwise never run.
+            self._jobs.loop.call_soon(self._task.cancel)
 
     def _finish(self, task: asyncio.Task[T]) -> None:
         self._timer.cancel()
@@ -127,7 +128,7 @@ class Jobs(Tasks):
         return self._timeout if timeout is None else check_timeout(timeout)
 
     def follow_progress(self, socket_dir: Path) -> None:
-        """Count the current job's timeout from the last progress of a sidecar, because the job waits for one of its pools."""
+        """Extend the current operation's timeout for as long as the sidecar makes progress in opening the pool that it needs."""
         if (task := asyncio.current_task()) is not None:
             self._attaching[task] = socket_dir
 

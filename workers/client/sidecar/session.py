@@ -91,7 +91,7 @@ class PoolSession(Session):
             await self.wait()
         except asyncio.CancelledError:
             if self._is_unreachable:  # An error about the missing sidecar explains more than the caller's timeout would.
-                self._started.set()  # Later calls then fail at once, instead of waiting for the sidecar.
+                self._started.set()  # Remember the failure, so that later calls fail at once instead of waiting for the sidecar.
                 raise self._make_unavailable("Start `kvferry daemon` with this --socket-dir.") from None
             raise
         if attaching.done():

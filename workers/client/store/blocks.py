@@ -65,7 +65,7 @@ class Blocks(Protocol):
 
 
 class Named(NamedTuple):
-    """The caller's ``names`` for the leading blocks of a read, and the salt with which each rank hashed them on its own.
+    """The caller's ``names`` for the leading blocks of a read, and the salts that give their keys in each rank's private pool.
 
     With these, the sidecar finds the blocks that earlier releases stored per rank.
     """
@@ -75,7 +75,7 @@ class Named(NamedTuple):
 
 
 class _RejoinError(Exception):
-    """Ends the attachment loop of a shared pool, so that the next attachment has a new engine ID and none of the old holds."""
+    """Makes a client attach to its shared pool again under a new engine ID, so that it holds none of its earlier blocks."""
 
 
 class StoreSession(PoolSession):
@@ -92,7 +92,7 @@ class StoreSession(PoolSession):
     ) -> None:
         layout = replace(spec.layout, order=CROSS_LAYER)
         fingerprint = spec.fingerprint
-        # A non-empty target makes the sidecar allocate the blocks.
+        # The rank's description for a pool of its own. Its non-empty target address makes the sidecar allocate the blocks.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec
@@ -155,7 +155,8 @@ class StoreSession(PoolSession):
             _require_same_format(self.worker, pool)
         return socket_dir / pool.name
 
-    async def on_lost(self, error: PeerUnavailableError) -> None:  # The parameter's name is part of a released API.
+    # The parameter must stay named ``error``, because that name is part of a released API.
+    async def on_lost(self, error: PeerUnavailableError) -> None:
         await super().on_lost(error)
         if self._sharing is not None:
             raise _RejoinError
@@ -266,7 +267,8 @@ async def _supports_sharing(socket_dir: Path) -> bool:
     try:
         await request_pool(socket_dir, api.PROBE_BLOCKS, ())
     except KvferryError as error:
-        # A sidecar that has the RPC usually fails it too, because no worker is attached to its primary pool.
+        # Only a ProtocolError means that the RPC is unknown. Other errors are normal, as no worker is attached to the primary
+        # pool.
         return not isinstance(error, ProtocolError)
     return True
 

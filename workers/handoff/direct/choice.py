@@ -18,7 +18,8 @@ _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
 _MAX_PAIRS = 4096
 _MAX_HELD_SHARE = 1 / 8
-_MAX_EXPOSED_SHARE = 1 / 2  # Direct loads in flight are capped too, because any of them can fail and leave its blocks unusable.
+# The largest share of the cache that direct loads may write at once. Any of them can fail and leave its blocks unusable.
+_MAX_EXPOSED_SHARE = 1 / 2
 
 
 class Choice(NamedTuple):
@@ -56,7 +57,10 @@ class PathChooser:
         self._held = Counter[Hashable]()
 
     def reset(self, obstacles: Mapping[DevicePath, str]) -> None:
-        """Forget all peers. ``obstacles`` has the paths by preference, each with why this rank cannot use it, if it cannot."""
+        """Forget what is known about all peers.
+
+        ``obstacles`` lists the direct paths in order of preference, each with the reason, if any, why this rank cannot use it.
+        """
         self._obstacles = obstacles
         self._pairs = {}
 

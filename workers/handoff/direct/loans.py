@@ -49,7 +49,7 @@ class Read(NamedTuple):
 
 
 def describe_cache(cache: CacheMap, metadata: bytes) -> bytes:
-    """Return what a reader must know of ``cache``, given its NIXL ``metadata``."""
+    """Return the description that a decode rank needs to read ``cache`` by NIXL, including its NIXL ``metadata``."""
     description = _Description(cache.layout.to_json(), cache.pieces.offsets.tolist(), cache.addresses.tolist(), metadata)
     return msgspec.msgpack.encode(description)
 
@@ -62,7 +62,10 @@ class Lenders:
         self._known: dict[int, _Lender] = {}
 
     def plan_read(self, loan: Loan, blocks: Sequence[int], num_cached: int) -> Read:
-        """Return the read that fills ``blocks``, but never the first ``num_cached``. Raises KvferryError for an invalid loan."""
+        """Plan the NIXL read into ``blocks``, skipping the first ``num_cached``.
+
+        Raises KvferryError if the peer's loan is invalid.
+        """
         cache = self._cache
         ours = self._cache.layout
         lender = self._find_lender(loan)

@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 # A read is posted in large parts because each call into NIXL must win the GIL back from the engine.
 _MAX_PART_BYTES = 512 << 20
-_MAX_BYTES_IN_FLIGHT = 1 << 30  # The limit applies to each prefill rank separately.
+_MAX_BYTES_IN_FLIGHT = 1 << 30  # The limit on the bytes of unfinished NIXL reads. It applies to each prefill rank separately.
 _MAX_SOURCES = 256
 _IDLE_SECONDS = 600.0  # A source that is not read for this long is disconnected.
 _DRAIN_SECONDS = 0.5
@@ -150,7 +150,8 @@ class NixlReader:
     def _open_source(self, peer: int, name: str) -> _Source:
         if self._is_closed:
             raise CancelledByCallerError("the NIXL read was cancelled", why="the rank is shutting down")
-        if name not in self._sources or self._sources[name].is_retired:  # An evicted source stays until it has disconnected.
+        # A prefill rank that is evicted from the table of connections keeps its entry until it has disconnected.
+        if name not in self._sources or self._sources[name].is_retired:
             self._make_room()
         source = self._sources.pop(name, None)
         if source is None:
@@ -280,7 +281,8 @@ class _Source:
                 if self._agent.is_disconnect(error):
                     self._track(handle, read, nbytes)
                 else:  # The handle is leaked, because libfabric's completions refer to it.
-                    # If the second READ, which serves as a fence, fails too, the connection is down or takes no reads.
+                    # After a failed READ, post a small one whose completion shows that the first has stopped writing. If that
+                    # fails too, the connection is down or accepts no reads.
                     with suppress(Exception):
                         fence = self._agent.prepare(self.name, peer, Extents(*(each[:1] for each in extents)))
                         self._agent.post(fence)

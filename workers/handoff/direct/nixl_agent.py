@@ -238,7 +238,8 @@ class NixlAgent:
 def _import_bindings() -> Any:
     version = getattr(sys.modules.get("torch"), "version", None)
     packages = list_packages(getattr(version, "cuda", None), getattr(version, "hip", None))
-    os.environ.setdefault("UCX_RCACHE_MAX_UNRELEASED", "1024")  # vLLM sets this against a memory leak in UCX.
+    # Set the same UCX variable as vLLM does, to avoid a memory leak in UCX.
+    os.environ.setdefault("UCX_RCACHE_MAX_UNRELEASED", "1024")
     # NIXL's wheels put their own libnl in the global scope. If UCX's EFA module then loads the system's, the two share their
     # lists and the process crashes at exit. Loaded first, the system's copy keeps its own.
     with suppress(OSError):

@@ -75,7 +75,7 @@ class DirectPaths:
         self.reader: NixlReader | None = None
         self.exports: dict[int, Export] = {}
         self.on_lent: Callable[[], None] = lambda: None
-        self._lock = threading.Lock()  # Orders detach() and a late loan.
+        self._lock = threading.Lock()  # Keeps detach() from racing with a background export of the cache to the sidecar.
         self._detached = threading.Event()
         self._token = 0
         self._is_registered = False
@@ -124,7 +124,7 @@ class DirectPaths:
             wait(recalled, _RECALL_SECONDS)  # The sidecar's registration keeps the old memory allocated.
 
     def attach(self, pool_dir: Path | None, attachment: int) -> None:
-        """Lend the cache to the sidecar of a new session, before the hand-off engine uses that session."""
+        """Export the GPU cache to the sidecar of a new session, before the hand-off engine uses that session."""
         self.detach()
         if not self.caches or not self._is_registered or pool_dir is None or DevicePath.RDMA not in self.obstacles:
             return
@@ -160,7 +160,10 @@ class DirectPaths:
             self.reader.close()
 
     def _lend(self, pool_dir: Path, attachment: int, detached: threading.Event) -> Exception | None:
-        """Lend every view to the sidecar, or none and return the error. If the session ends meanwhile, recall them."""
+        """Export all views of the GPU cache to the sidecar, or none and return the error.
+
+        Undo that if the session ends meanwhile.
+        """
         exports = {}
         failure = None
         try:
@@ -184,7 +187,10 @@ class DirectPaths:
         return failure
 
     def _lend_later(self, pool_dir: Path, attachment: int, detached: threading.Event) -> None:
-        """Lend the cache once the kernel has loaded its RDMA subsystem. Until then, the sidecar refuses it."""
+        """Export the GPU cache to the sidecar once the kernel has loaded its RDMA subsystem.
+
+        Until then, the sidecar refuses it.
+        """
         while not detached.wait(_CHECK_SECONDS):
             if has_rdma_stack():
                 if self._lend(pool_dir, attachment, detached) is None:
@@ -192,7 +198,7 @@ class DirectPaths:
                 return
 
     def _report(self) -> None:
-        """Report whether any path is usable. With the setting "auto", staging is an expected outcome."""
+        """Report whether any direct path is usable. With the setting "auto", falling back to staging is not an error."""
         if all(self.obstacles.values()):
             reason = "; ".join(f"{path.value}: {obstacle}" for path, obstacle in self.obstacles.items())
             report_off(OptionalFeature.DIRECT_PATH, reason, is_expected=not self.is_required)

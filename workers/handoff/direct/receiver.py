@@ -59,7 +59,8 @@ class _Attempt(Struct, eq=False):
     chooser: PathChooser
     peers: Hashable
     path: DevicePath
-    tokens: tuple[int, ...] | None  # The IDs of the sources' verified caches are None while the test pattern is transferred.
+    # The IDs of the prefill ranks' caches that have passed the path's test, or None while that test is running.
+    tokens: tuple[int, ...] | None
     number: int
     is_verified: bool  # This is True if this load has just verified the test pattern on the path.
     requests: Sources = ()  # These are the load's requests for KV, before the direct path is added to them.
@@ -94,7 +95,8 @@ class DirectReceiver:
         }
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
-        self._parts: dict[Incoming, set[Incoming]] = {}  # Maps each load that is split by view to its unfinished parts.
+        # For each load that is split into one transfer per view of the cache, the transfers that have not finished.
+        self._parts: dict[Incoming, set[Incoming]] = {}
         self._has_session = False
         self._attempts: dict[Incoming, _Attempt] = {}
         self._fills: dict[int, _Attempt] = {}
@@ -112,7 +114,10 @@ class DirectReceiver:
         return paths.describe() if has_sidecar else []
 
     def add_exports(self) -> list[m.Exposed]:
-        """Start to use a cache that was lent in the middle of a session, and return the messages that announce it."""
+        """Start using direct paths for a cache that was exported after the session began.
+
+        Return the messages that announce it.
+        """
         paths = self._paths
         self._exports = paths.exports | self._exports
         for chooser in self._choosers.values():
@@ -175,7 +180,8 @@ class DirectReceiver:
         else:
             self._forget_fill(attempt)
             attempt.answer = message
-            if attempt.reads:  # The prefill sidecar has failed the request, or has confirmed a NIXL read that is still running.
+            # An answer that arrives while NIXL reads are still running is a failure, even if the prefill sidecar reports success.
+            if attempt.reads:
                 error = message.error or ProtocolError("the peer confirmed an unfinished read", where=WHERE)
                 if attempt.load.error is None and is_path_failure(error):
                     self._distrust(attempt, error, blames_path=message.blames_path)
@@ -363,7 +369,8 @@ class DirectReceiver:
         Otherwise fail the load.
         """
         blames_path |= may_retry
-        if error.where.stage is Stage.CONNECT and not blames_path:  # The source is unreachable, whatever the path.
+        # The prefill rank is unreachable, so another transfer path would not help.
+        if error.where.stage is Stage.CONNECT and not blames_path:
             attempt.chooser.trust(attempt.peers, attempt.path, None)
         elif is_path_failure(error):
             self._distrust(attempt, error, blames_path=blames_path)
