@@ -197,10 +197,6 @@ class OfferTable:
 
     # --- events, of which those for an offer or request that has ended are ignored ------------------------------------------
 
-    def _take_pages(self, event: m.Pages | m.Layers | m.Resident) -> None:
-        if (offer := self._offers.get(event.key)) is not None and not offer.is_closed:
-            self._update(offer, event)
-
     def _take_staged(self, event: m.Staged) -> None:
         if (send := self._staging.pop(event.job, None)) is None:
             return
@@ -244,7 +240,11 @@ class OfferTable:
             if send.state is SendState.WAITING:
                 self._match(send, offer)
 
-    def _update(self, offer: _Offer, event: m.Pages | m.Layers | m.Resident) -> None:
+    def _take_pages(self, event: m.Pages | m.Layers | m.Resident) -> None:
+        """Record the blocks or layers that the rank reports for an offer, and advance the requests that wait for them."""
+        offer = self._offers.get(event.key)
+        if offer is None or offer.is_closed:
+            return
         if isinstance(event, m.Layers):
             # The last layer counts as complete only when the rank reports the blocks as READY.
             offer.num_layers = min(event.count, self._layout.layers - 1)
