@@ -166,7 +166,8 @@ def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, f
         The inventory's digest, the tags in each partition that the caller should now check for orphans, and whether Redis
         lacked memory for some of the blocks.
     """
-    blocks = xor = 0
+    blocks = 0
+    xor = 0
     used = {}
     for partition, (part, bits, tags, _) in enumerate(answers):
         blocks += part

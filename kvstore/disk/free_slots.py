@@ -28,7 +28,8 @@ class FreeSlots:
 
     def add(self, slot: int) -> None:
         """Add a slot that is not in the set."""
-        self._is_free[slot] = self._has_free[slot >> _GROUP_SHIFT] = 1
+        self._is_free[slot] = 1
+        self._has_free[slot >> _GROUP_SHIFT] = 1
         self._count += 1
 
     def add_all(self, slots: Slots) -> None:

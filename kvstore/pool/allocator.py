@@ -233,7 +233,8 @@ class BlockPool:
         hold = self._create_hold(owner, state, theirs.blocks, (), None, now, NO_NAMESPACE, counts=False)
         hold.keys = list(theirs.keys)
         hold.namespace = theirs.namespace
-        hold.is_joint = theirs.is_joint = True
+        hold.is_joint = True
+        theirs.is_joint = True
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
         """Hold specific blocks until ``deadline``. Used when the engine manages allocation and the pool caches nothing.

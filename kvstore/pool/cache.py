@@ -349,16 +349,18 @@ class Cache:
             self.predictor.forget(keys)
         for block in blocks:
             block.pin = None
-            block.uses = block.hits = 0
+            block.uses = 0
+            block.hits = 0
             block.may_be_sampled = True
             block.acquired_at = 0.0
             block.retained_until = 0.0
         return blocks
 
     def _forget_pins(self, keys: Iterable[BlockKey]) -> None:
-        for key in self.pinned.intersection(keys) if self.pinned else ():
-            self.pinned.remove(key)
-            self._pinned_tails.pop(key, None)
+        if self.pinned:
+            for key in self.pinned.intersection(keys):
+                self.pinned.remove(key)
+                self._pinned_tails.pop(key, None)
 
     def _clear_pins(self, blocks: list[Block], now: float) -> list[Block]:
         self._hard_pins -= sum(block.pin is Pin.HARD for block in blocks)

@@ -72,12 +72,13 @@ class Misses:
         first = found
         cause = None
         has_causes = any(map(self._causes.__contains__, keys[found:]))
-        for place in range(found, len(keys)) if has_causes else ():
-            latest = cause if stored[place] else self._causes.get(keys[place])
-            if latest != cause and place > first:
-                parts.append(_make_part(first, place, cause, now))
-                first = place
-            cause = latest
+        if has_causes:
+            for place in range(found, len(keys)):
+                latest = cause if stored[place] else self._causes.get(keys[place])
+                if latest != cause and place > first:
+                    parts.append(_make_part(first, place, cause, now))
+                    first = place
+                cause = latest
         if first < len(keys):
             parts.append(_make_part(first, len(keys), cause, now))
         return tuple(parts)

@@ -242,7 +242,8 @@ class ObjectTable(BlockTable):
         free = BlockState.FREE
         leased = BlockState.LEASED
         owned = BlockState.OWNED
-        num_leased = num_owned = 0
+        num_leased = 0
+        num_owned = 0
         empty: list[BlockId] = []
         cached: dict[Block, None] = {}
         placed = enumerate(entries, num_stored)

@@ -55,8 +55,11 @@ class HitPredictor:
         self._classes = np.zeros(num_rows, np.intp)
         self._times = np.zeros(num_rows)
         self._sequence = np.zeros(num_rows, np.int64)
-        self._num_released = self._num_pending = 0
-        self._num_asked = self._num_found = self._counted_at = 0.0
+        self._num_released = 0
+        self._num_pending = 0
+        self._num_asked = 0.0
+        self._num_found = 0.0
+        self._counted_at = 0.0
         self._num_found_by_level = np.zeros(_ABSENT + 1)
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:

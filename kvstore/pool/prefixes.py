@@ -88,8 +88,9 @@ class Prefixes:
             unmatched += part
             gaps.append(first)
         is_distinct = len(set(unmatched)) == len(unmatched) and not (matched and self._overlaps(unmatched, matched))
-        for first in gaps if is_distinct else ():
-            self._add_segment(blocks[first : first + _SEGMENT_BLOCKS], ids[first : first + _SEGMENT_BLOCKS])
+        if is_distinct:
+            for first in gaps:
+                self._add_segment(blocks[first : first + _SEGMENT_BLOCKS], ids[first : first + _SEGMENT_BLOCKS])
         return Prefix(blocks, ids, is_distinct)
 
     def _find_segment(self, keys: tuple[BlockKey, ...]) -> _Segment | None:

@@ -91,7 +91,8 @@ class Tree:
             keys.append(key)
             del stored[key]
             leaves.pop(block, None)
-            block.key = block.parent = None
+            block.key = None
+            block.parent = None
             if parent is None:
                 continue
             if parent in forks:

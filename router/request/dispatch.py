@@ -85,7 +85,8 @@ class Run(Generic[T]):
         self.id = id_
         self.pair: Pair | None = None
         self.report: HandoffReport | None = None
-        self.prompt_tokens = self.completion_tokens = 0
+        self.prompt_tokens = 0
+        self.completion_tokens = 0
         self.cached_tokens: int | None = None
         self.misses: Sequence[Miss] = ()
         self.response_id = ""  # The response ID that the client sees on the Responses and Messages APIs.
@@ -108,7 +109,9 @@ class Run(Generic[T]):
         self._outputs: OutputQueue[T] = OutputQueue()
         self.feedback = Feedback(None, self._now)
         self._failures = RequestFailures(cluster)
-        self._has_left_stalled = self._may_bypass = self._has_decoded = False
+        self._has_left_stalled = False
+        self._may_bypass = False
+        self._has_decoded = False
         self.current_move: Move | None = None
         self.destination: Pair | None = None
         self._end: steps.End | None = None
@@ -603,7 +606,8 @@ class Run(Generic[T]):
             self._outputs.items.clear()
 
     def _end_attempt(self) -> None:
-        self._may_bypass = self._has_decoded = False
+        self._may_bypass = False
+        self._has_decoded = False
         self._steps.cancel_all()
         self.feedback.finish(is_complete=self._end is not None and self._end.error is None)
         is_held = self.current_move is not None and self._attempt is self.current_move.attempt

@@ -161,7 +161,9 @@ class Attempts:
         self._full_since: float | None = None
         self._full = Part.GRANT  # The step that most recently hit a full pool or queue.
         self._last_error: KvferryError | None = None
-        self._had_internal_error = self._had_engine_error = self._had_crash = False
+        self._had_internal_error = False
+        self._had_engine_error = False
+        self._had_crash = False
         self._rollout_since: float | None = None
         # Retries that wait for a rollout of weights or adapters. They do not count toward max_attempts.
         self._num_rollout_retries = 0
@@ -301,7 +303,8 @@ class Attempts:
         else:
             return [*commands, *self._stay_or_end(event.error)]
         self.attempt += 1
-        self._has_token = self._has_decoded = False
+        self._has_token = False
+        self._has_decoded = False
         self._had_engine_error |= isinstance(event.error, EngineError)
         self._had_crash |= event.crashed
         self._last_error = event.error
@@ -327,7 +330,8 @@ class Attempts:
         self._running.discard(Part.DECODE)
         commands = [*self._stop("the request is moving"), Resume(), StartTimer(0.0)]
         self.attempt += 1
-        self._has_token = self._has_decoded = False
+        self._has_token = False
+        self._has_decoded = False
         self.state = State.WAITING
         return commands
 

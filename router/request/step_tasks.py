@@ -98,4 +98,5 @@ class StepTasks:
                     del tasks[part]
             return self._next
         finally:
-            self._free = self._next = None
+            self._free = None
+            self._next = None

@@ -157,9 +157,11 @@ class Exchange:
             return lambda: None
         if self._num_shards > 1:
             shard = request.part % self._num_shards
-            for other in range(self._num_shards) if request.action in (Action.DECLINE, Action.RENEW) else ():
-                if other != shard:
-                    self._submit(replace(request, name=name_shard(request.name, other, self._num_shards)), None, lambda _: None)
+            if request.action in (Action.DECLINE, Action.RENEW):
+                for other in range(self._num_shards):
+                    if other != shard:
+                        name = name_shard(request.name, other, self._num_shards)
+                        self._submit(replace(request, name=name), None, lambda _: None)
             request = replace(request, name=name_shard(request.name, shard, self._num_shards))
         return self._submit(request, ticket, reply)
 
@@ -197,14 +199,15 @@ class Exchange:
 
     def _step_messages(self, messages: Iterable[FromRank]) -> None:
         now = self._loop.time()
-        for message in messages if self._error is None else ():
-            if type(message) in _FOR_FILLS:
-                self._execute_fills(self.fills.handle(message, now))
-            elif type(message) is Holds:
-                self.held_since = {load.name: self.held_since.get(load.name, now) for load in message.loads}
-                self.holds = message.loads
-            elif commands := self.offers.handle(message, now):
-                self._execute_offers(commands)
+        if self._error is None:
+            for message in messages:
+                if type(message) in _FOR_FILLS:
+                    self._execute_fills(self.fills.handle(message, now))
+                elif type(message) is Holds:
+                    self.held_since = {load.name: self.held_since.get(load.name, now) for load in message.loads}
+                    self.holds = message.loads
+                elif commands := self.offers.handle(message, now):
+                    self._execute_offers(commands)
 
     def _step_offers(self, event: object) -> None:
         self._execute_offers(self.offers.handle(event, self._loop.time()))

@@ -52,7 +52,9 @@ class Policy(Protocol):
 
 
 class _VllmPolicy:
-    has_unique_names = has_notes = returns_reports = False
+    has_unique_names = False
+    has_notes = False
+    returns_reports = False
     has_cached_prefix = True
 
     def count_readers(self, offer: Offer, request: Request) -> int:
@@ -80,7 +82,9 @@ class _VllmPolicy:
 
 
 class _ClientPolicy:
-    has_unique_names = has_notes = returns_reports = True
+    has_unique_names = True
+    has_notes = True
+    returns_reports = True
     has_cached_prefix = False
 
     def count_readers(self, offer: Offer, request: Request) -> int:

@@ -235,10 +235,11 @@ class OfferTable:
         offer = self._offers[terms.key] = self._named[terms.name] = _Offer(
             terms, policy, PageTable(sum(terms.lengths), self._size)
         )
-        for send in list(self._waiting[terms.name].values()) if terms.name in self._waiting else ():
-            # Check that the request still waits, because matching an earlier one may have failed the offer and all its requests.
-            if send.state is SendState.WAITING:
-                self._match(send, offer)
+        if terms.name in self._waiting:
+            for send in list(self._waiting[terms.name].values()):
+                # Check that the request still waits, because matching an earlier one may have ended the offer.
+                if send.state is SendState.WAITING:
+                    self._match(send, offer)
 
     def _take_pages(self, event: m.Pages | m.Layers | m.Resident) -> None:
         """Record the blocks or layers that the rank reports for an offer, and advance the requests that wait for them."""
@@ -257,11 +258,12 @@ class OfferTable:
                 offer.num_layers = self._layout.layers
                 offer.computed_at = self._now
                 self._renew(offer)
-        for send in list(offer.sends.values()) if offer.sends else ():
-            if send.state is SendState.PUSHING and send.source is PageState.COMPUTING:
-                self._commands.append(FeedPush(send.call, offer.num_layers))
-            elif send.state is SendState.MATCHED:
-                self._advance(send, offer)
+        if offer.sends:
+            for send in list(offer.sends.values()):
+                if send.state is SendState.PUSHING and send.source is PageState.COMPUTING:
+                    self._commands.append(FeedPush(send.call, offer.num_layers))
+                elif send.state is SendState.MATCHED:
+                    self._advance(send, offer)
 
     def _renew(self, offer: _Offer) -> None:
         if seconds := offer.terms.keep_seconds:

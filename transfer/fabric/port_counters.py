@@ -96,10 +96,11 @@ def _find_counters(read: Reader, wanted: Collection[Signal]) -> dict[str, Signal
 
     signals: dict[str, Signal] = {}
     for signal, alternatives in _NAMES.items():
-        for names in alternatives if signal in wanted else ():
-            if found := [each for name in names.split("+") if (each := find(name))]:
-                signals |= dict.fromkeys(found, signal)
-                break
+        if signal in wanted:
+            for names in alternatives:
+                if found := [each for name in names.split("+") if (each := find(name))]:
+                    signals |= dict.fromkeys(found, signal)
+                    break
     return signals
 
 

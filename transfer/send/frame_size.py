@@ -41,7 +41,8 @@ class FrameSizer:
 
     def __init__(self) -> None:
         self.scale = 1
-        self._since = self._seconds = 0.0
+        self._since = 0.0
+        self._seconds = 0.0
         self._bytes = 0
 
     def start(self, now: float) -> None:

@@ -61,7 +61,9 @@ class Handoff:
     ``on_end`` is a cheaper replacement for its future, which then never completes.
     """
 
-    failing = is_whole = has_claimed_checksums = False
+    failing = False
+    is_whole = False
+    has_claimed_checksums = False
     oversized = 0  # The batch ID of the hand-off's extra large frame in flight, or 0 if it has none.
     running_checksums: RunningChecksums | None = None
 

@@ -52,7 +52,8 @@ class TrafficScheduler(Generic[T]):
         }
         self._bytes = dict.fromkeys(TrafficClass, 0)
         self._frames = dict.fromkeys(TrafficClass, 0)
-        self._num_sent = self._num_waiting = 0
+        self._num_sent = 0
+        self._num_waiting = 0
         self.scale = 1
 
     def wait(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:

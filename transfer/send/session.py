@@ -91,7 +91,8 @@ class Session:
     _num_announced_cells = _arrived_cells = _bytes = _num_pages = 0
     _num_queued = 0  # The amount of queued data, counted in frames of the default size.
     _next: tuple[PagesReady, int, int] | None = None
-    _busy_since = _transfer_seconds = 0.0
+    _busy_since = 0.0
+    _transfer_seconds = 0.0
     _last_ready: float | None = None
     _last_ack: float | None = None
 

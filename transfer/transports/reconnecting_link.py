@@ -156,10 +156,11 @@ class ReconnectingLink(NativeLink):
             level = logging.INFO if is_replaced else logging.WARNING
             log.log(level, "streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
             self._start_reconnect()
-        for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)) if self._resend_queue else ():
-            if not self.note(self._resend_queue[0]):
-                break
-            self._resend_queue.popleft()
+        if self._resend_queue:
+            for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)):
+                if not self.note(self._resend_queue[0]):
+                    break
+                self._resend_queue.popleft()
         return done
 
     def end(self) -> None:

@@ -298,9 +298,10 @@ class Adapters:
     def use(self, address: PortGid) -> contextlib.AbstractContextManager[Way]:
         """Return a context that keeps the local port and GID at ``address`` open for a connection."""
         for port in self.ports:
-            for gid in rank_gids(port) if str(port) == address.port else ():
-                if gid.raw == address.gid:
-                    return self._use(port, gid)
+            if str(port) == address.port:
+                for gid in rank_gids(port):
+                    if gid.raw == address.gid:
+                        return self._use(port, gid)
         raise ConfigError(f"{address} is no longer available")
 
     def require_ports(self) -> tuple[Port, ...]:

@@ -108,7 +108,8 @@ def find_addresses(piece_offsets: Indices, piece_addresses: Indices, offsets: In
 def join_allocations(caches: Iterable[CacheMap]) -> list[DevicePages]:
     """Return the allocations of all ``caches``. Those that overlap, because their arrays alternate in memory, become one."""
     joined: list[DevicePages] = []
-    start = end = 0
+    start = 0
+    end = 0
     located = [(locate_array(each)[0], each) for cache in caches for each in cache.allocations]
     for address, allocation in sorted(located, key=itemgetter(0)):
         if address < end:

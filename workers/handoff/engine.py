@@ -113,13 +113,14 @@ class HandoffEngine:
             self.sender.expose(self._direct.add_exports())
 
     def _receive(self, link: Link, messages: Sequence[m.ToRank]) -> None:
-        for message in messages if link is self._outbox.link else ():
-            if isinstance(message, (m.Answer, m.Opened, m.Arrived)):
-                self.receiver.handle(message)
-            elif isinstance(message, m.Expected):
-                self._on_expected(message)
-            else:
-                self.sender.handle(message)
+        if link is self._outbox.link:
+            for message in messages:
+                if isinstance(message, (m.Answer, m.Opened, m.Arrived)):
+                    self.receiver.handle(message)
+                elif isinstance(message, m.Expected):
+                    self._on_expected(message)
+                else:
+                    self.sender.handle(message)
 
     def _list_ranks(self) -> list[Rank]:
         return [Rank(self._rank, self._local.exchange.submit)] if self._local else []

@@ -68,7 +68,8 @@ class Memory(Protocol):
 class ArenaMemory:
     """A KV cache in the sidecar's arena. Nothing is leased or copied."""
 
-    max_blocks = max_lease = 0
+    max_blocks = 0
+    max_lease = 0
     in_place = PageState.READY
 
     def reserve_for_receives(self) -> bool:

@@ -63,7 +63,8 @@ class _Cursor:
 
     def __init__(self, cell_bytes: int) -> None:
         self._cell_bytes = cell_bytes
-        self._cell = self._used = 0
+        self._cell = 0
+        self._used = 0
 
     def count_fitting(self, unit_bytes: int, num_cells: int) -> int:
         return (self._cell_bytes - self._used) // unit_bytes + (num_cells - self._cell - 1) * (self._cell_bytes // unit_bytes)

@@ -318,8 +318,9 @@ class Sender:
 
         Unless a transfer waits, those of one prefill chunk are reported together, which saves the sidecar wake-ups.
         """
-        for ready in () if out.is_closed else out.unreported:
-            self._outbox.post(ready)
+        if not out.is_closed:
+            for ready in out.unreported:
+                self._outbox.post(ready)
         out.unreported = []
 
     def _drop(self, out: Outgoing, staging: _Staging) -> None:

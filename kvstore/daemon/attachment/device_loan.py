@@ -94,7 +94,8 @@ async def _use(
         if view:
             session.device_views.pop(view, None)
         else:
-            session.device_engine = session.device_grants = None
+            session.device_engine = None
+            session.device_grants = None
         data_port.services.pop(target, None)
         device.grants.close(PeerUnavailableError("the worker has recalled its device memory", where=Where(stage=Stage.HANDOFF)))
 

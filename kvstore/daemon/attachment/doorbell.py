@@ -67,7 +67,8 @@ class DoorbellReader:
         self._feeds: dict[int, Handoff] = {}
         self._close_error: KvferryError | None = None
         self._timeout = IDLE_SECONDS
-        self.starts_on_use = self._needs_thread = False
+        self.starts_on_use = False
+        self._needs_thread = False
         self._thread = threading.Thread(target=self._run, name="kvferry-bells", daemon=True)
 
     @property

@@ -94,11 +94,12 @@ class Peers:
         ``cohorts`` identifies the hand-offs for which a rank has just queued requests. None among them means not to wait.
         """
         is_due = size <= 1 or None in cohorts
-        for cohort in () if is_due else cohorts:
-            if num_missing := self._cohorts.pop(cohort, size) - 1:
-                self._cohorts[cohort] = num_missing
-            else:
-                is_due = True
+        if not is_due:
+            for cohort in cohorts:
+                if num_missing := self._cohorts.pop(cohort, size) - 1:
+                    self._cohorts[cohort] = num_missing
+                else:
+                    is_due = True
         if is_due:
             self._flush(not self._cohorts)
         elif self._timer is None:

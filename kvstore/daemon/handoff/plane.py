@@ -213,7 +213,10 @@ class _Push:
         if self._error is None:
             self._error = error
             transfer = self.send or self.handoff
-            self.end(None, error) if transfer is None else transfer.abort(error)
+            if transfer is None:
+                self.end(None, error)
+            else:
+                transfer.abort(error)
 
     def end(self, report: HandoffReport | None, error: KvferryError | None) -> None:
         self._plane.pushes.external.discard(self)

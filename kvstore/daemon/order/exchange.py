@@ -390,11 +390,12 @@ class Exchange:
         """Return the erase records for the next message to a peer, and whether they are all that it lacks."""
         selected: list[Floor] = []
         nbytes = 0
-        for floor in self._order.floors if sent.floors_version != self._order.floors.version else ():
-            if sent.floors.get(floor.scope) is floor:
-                continue
-            if nbytes > _PAGE_FLOOR_BYTES:
-                return tuple(selected), False
-            selected.append(floor)
-            nbytes += _FLOOR_BYTES + len(floor.kept)
+        if sent.floors_version != self._order.floors.version:
+            for floor in self._order.floors:
+                if sent.floors.get(floor.scope) is floor:
+                    continue
+                if nbytes > _PAGE_FLOOR_BYTES:
+                    return tuple(selected), False
+                selected.append(floor)
+                nbytes += _FLOOR_BYTES + len(floor.kept)
         return tuple(selected), True

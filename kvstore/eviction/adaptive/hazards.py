@@ -55,7 +55,9 @@ class ReuseModel:
         self.is_gradual = False
         self._window = window
         self._shape = shape
-        self._num_releases = self._num_reuses = self._next_fit = 0
+        self._num_releases = 0
+        self._num_reuses = 0
+        self._next_fit = 0
         self._phase = 0.0
         self._steps: Iterator[bool] = iter(())  # The remaining steps of a fit that is spread over several calls.
         # Two ring buffers of three arrays each: one for recent releases and one for recent reuses, indexed by their numbers.

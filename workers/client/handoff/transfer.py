@@ -175,7 +175,10 @@ class TransferSession(PoolSession):
 
     def _take_note(self, message: Expected) -> None:
         if (note := self._expected.pop(message.name, None)) is not None:
-            note.set_result(message.note) if message.error is None else note.set_exception(message.error)
+            if message.error is None:
+                note.set_result(message.note)
+            else:
+                note.set_exception(message.error)
 
     def _check_duplicates(self, host: Sequence[Bytes], slots: Sequence[int]) -> None:
         require_equal_pages(self._duplicates, lambda index: host[index][list(slots)])

@@ -75,7 +75,10 @@ class Job(Generic[T]):
     def _copy_outcome(self, future: Future[T]) -> None:
         if not self.outcome.done():
             error = future.exception()
-            self.outcome.set_result(future.result()) if error is None else self.outcome.set_exception(error)
+            if error is None:
+                self.outcome.set_result(future.result())
+            else:
+                self.outcome.set_exception(error)
 
     def _start(self, work: Callable[[], Awaitable[T]], seconds: float) -> None:
         async def run() -> T:
@@ -102,7 +105,10 @@ class Job(Generic[T]):
     def _finish(self, task: asyncio.Task[T]) -> None:
         self._timer.cancel()
         error = self._get_error(task)
-        self.future.set_result(task.result()) if error is None else self.future.set_exception(error)
+        if error is None:
+            self.future.set_result(task.result())
+        else:
+            self.future.set_exception(error)
 
     def _get_error(self, task: asyncio.Task[T]) -> BaseException | None:
         if task.cancelled():

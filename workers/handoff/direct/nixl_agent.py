@@ -217,7 +217,8 @@ class NixlAgent:
         config = self._nixl.nixlAgentConfig()
         config.useProgThread = True
         config.pthrDelay = _PROGRESS_DELAYS[backend]
-        config.useListenThread = config.captureTelemetry = False
+        config.useListenThread = False
+        config.captureTelemetry = False
         config.syncMode = self._nixl.NIXL_THREAD_SYNC_RW
         agent = self._nixl.nixlAgent(self.name, config)
         agent.createBackend(backend, {"engine_config": ucx_settings} if backend == "UCX" else {})

@@ -148,10 +148,11 @@ class DirectPaths:
         """Return the messages that tell the sidecar on which direct paths peers can read each view of the cache."""
         paths = tuple(path for path, obstacle in self.obstacles.items() if not obstacle)
         described = []
-        for number, cache in self.caches.items() if paths else ():
-            description = describe_cache(cache, self.reader.metadata) if self.reader else b""
-            layout = cache.layout.to_json() if number else ""
-            described.append(Exposed(self._token, paths, cache.spare, description, number, self.views[number].group, layout))
+        if paths:
+            for number, cache in self.caches.items():
+                description = describe_cache(cache, self.reader.metadata) if self.reader else b""
+                layout = cache.layout.to_json() if number else ""
+                described.append(Exposed(self._token, paths, cache.spare, description, number, self.views[number].group, layout))
         return described
 
     def close(self) -> None:

@@ -141,7 +141,8 @@ class Sender(Transfer, BaseKVSender):
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
         self._publishing: Future[bytes] | None = None
-        self._num_unsent = self._aux_index = 0
+        self._num_unsent = 0
+        self._aux_index = 0
         self._is_written = False
         seconds = envs.SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT.get()
         self._number = next(mgr.numbers)

@@ -92,21 +92,22 @@ class Results:
         text = ""
         sources = _get_lists(first)
         lists: dict[str, list[Any]] = {name: [] for name in sources}
-        for output in () if self._num_tokens or self._num_chars else self._earlier:
-            start = self._num_tokens
-            self._num_tokens = self._num_tokens + len(output.tokens)
-            self._num_chars += len(output.text)
-            if self._is_incremental:
-                text = ""
-                lists = {name: [] for name in sources}
-            text += output.text
-            for name, source in sources.items():
-                lists[name] += source[start : self._num_tokens]
-            self.is_complete = output.finish_reason is not None
-            if self.is_complete and not meta.get("finish_reason"):
-                self._stream.refuse(Difference.EVENTS)
-            counts = _build_counts(first, self._num_tokens)
-            yield _edit(first, text, lists, counts | ({} if self.is_complete else {"finish_reason": None}))
+        if not (self._num_tokens or self._num_chars):
+            for output in self._earlier:
+                start = self._num_tokens
+                self._num_tokens = self._num_tokens + len(output.tokens)
+                self._num_chars += len(output.text)
+                if self._is_incremental:
+                    text = ""
+                    lists = {name: [] for name in sources}
+                text += output.text
+                for name, source in sources.items():
+                    lists[name] += source[start : self._num_tokens]
+                self.is_complete = output.finish_reason is not None
+                if self.is_complete and not meta.get("finish_reason"):
+                    self._stream.refuse(Difference.EVENTS)
+                counts = _build_counts(first, self._num_tokens)
+                yield _edit(first, text, lists, counts | ({} if self.is_complete else {"finish_reason": None}))
 
     def _record(self, result: Result) -> Iterator[Result]:
         meta = result["meta_info"]

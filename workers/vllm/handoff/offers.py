@@ -192,9 +192,10 @@ class Offers:
                 self._promise(prefix.chunk, step_start)
             elif prefix.writer is not Writer.CURRENT:
                 self._promise(prefix.chunk, queued)
-        for prefill in self._ending if self._cache is None else ():
-            for shard, out in enumerate(prefill.offers):
-                self._sender.compute(out, self._shards.blocks(tuple(chain(*prefill.prompt.blocks)), shard))
+        if self._cache is None:
+            for prefill in self._ending:
+                for shard, out in enumerate(prefill.offers):
+                    self._sender.compute(out, self._shards.blocks(tuple(chain(*prefill.prompt.blocks)), shard))
         if self._defers_offers:
             self._engine.defer_offers()
 

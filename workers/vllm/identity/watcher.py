@@ -118,7 +118,8 @@ class WeightWatcher:
         self._end_update()
 
     def _advance(self, num_checks: int) -> None:
-        self._may_have_changed = self._is_reported = False
+        self._may_have_changed = False
+        self._is_reported = False
         before = self.report
         identity = self._identify()
         num_swaps = self._num_adapter_swaps
