@@ -230,7 +230,7 @@ class RequestFailures:
         return cannot_continue(origin, other) or (origin.can_prove and has_other_weights(self._get_latest(origin), other))
 
     def _find_doubtful(self, origin: Instance) -> set[str]:
-        """Return the instances that are likely to refuse the trail, or that would accept it unchecked."""
+        """Return the instances that will probably refuse the stream, or would resume it without checking compatibility."""
         if not origin.can_prove:
             return set()
         latest = self._get_latest(origin)

@@ -183,7 +183,7 @@ class Transmitter:
         )
 
     def _submit_frame(self, handoff: Handoff, now: float) -> int | None:
-        """Submit a hand-off's next frame and return the bytes that it counts for, or None if the cap or credit delays it."""
+        """Submit a hand-off's next frame and return the bytes charged, or None if the rate cap or byte budget delays it."""
         session = handoff.session
         scale = 1 if handoff.traffic is TrafficClass.BACKGROUND else self._sizer.scale
         largest = self._choose_oversize(handoff) if handoff.is_whole and session.count_queued_frames() > scale else 0

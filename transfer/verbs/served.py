@@ -82,7 +82,7 @@ class ServedRail:
 
     @property
     def key_policy(self) -> tuple[bool, int, int]:
-        """Whether to use region keys, the memory windows to allocate ahead, and the most to bind for one grant."""
+        """Whether to use region keys, how many memory windows to preallocate, and how many one grant may bind."""
         settings = self._way.adapter.port.settings
         budget = self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
         if settings.uses_region_keys or any(region and isinstance(region.mr, DmaBufRegion) for region in self._way.regions):

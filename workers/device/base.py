@@ -33,7 +33,7 @@ class Device(ABC):
     """If set, memory is pinned in aligned chunks of this size, and the device must split its copies at their boundaries."""
 
     page_tables = PageTableBudget()
-    """Limits how much of one pool is pinned in chunks."""
+    """The budget of device memory for page tables, which limits how much host memory can be pinned."""
 
     def bind_thread(self) -> None:  # noqa: B027 - only accelerators have a current device
         """Make this the calling thread's current device. Every thread must do so before it uses an event.
@@ -61,7 +61,7 @@ class Device(ABC):
 
     @abstractmethod
     def unpin(self, memory: Bytes) -> None:
-        """Undo :meth:`pin`."""
+        """Unregister host memory that :meth:`pin` has registered for DMA."""
 
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
         """Return a dma-buf descriptor, which the caller must close, and the offset of the flat tensor ``memory`` in it."""

@@ -101,7 +101,7 @@ def map_cache(device: Device, pages: Sequence[DevicePages], layout: Layout) -> C
 
 
 def find_addresses(piece_offsets: Indices, piece_addresses: Indices, offsets: Indices) -> Indices:
-    """Return the addresses of ``offsets`` in a virtual pool."""
+    """Convert offsets in the virtual pool, which joins a cache's scattered allocations, into memory addresses."""
     return offsets + (piece_addresses - piece_offsets)[np.searchsorted(piece_offsets, offsets, "right") - 1]
 
 
@@ -132,7 +132,7 @@ def _list_orders(layout: Layout, is_split: bool) -> Iterator[tuple[Axis, ...]]:
 
 
 def _find_bands(pages: Sequence[DevicePages], pool: Layout, is_split: bool) -> list[_Band]:
-    """Return the groups of interleaved arrays in the pool's order, or nothing if the arrays do not have that order."""
+    """Group the KV arrays whose blocks are interleaved in memory. Return nothing if they are not in the layout's order."""
     if is_split:
         stride = pool.strides[Axis.BLOCK]
         places = [(pool.page_offset(*divmod(index, pool.tensors), BlockId(0)), stride) for index in range(len(pages))]

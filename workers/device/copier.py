@@ -35,7 +35,8 @@ class Copier:
         self._copying = {True: threading.Lock(), False: threading.Lock()}
         self._ranges_lock = threading.Lock()
         self._pinned: dict[int, PinnedRange] = {}  # The keys are the ranges' start addresses.
-        self._released: list[PinnedRange] = []  # Released ranges stay here at least until they are unpinned.
+        # Host memory ranges that are no longer used, but whose unpinning may not have finished.
+        self._released: list[PinnedRange] = []
 
     def download(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
         """Copy pages to the host. ``after`` must follow the kernels that write the blocks."""

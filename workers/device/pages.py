@@ -184,7 +184,8 @@ def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:
         if pair[0].shape[1] != pair[1].shape[1]:
             raise ValueError(f"a page has {pair[0].shape[1]} bytes on the device and {pair[1].shape[1]} on the host")
         described.append((*locate_array(pair[0])[:2], *locate_array(pair[1])[:2], pair[1].shape[1]))
-    table = (np.array(described, object) % (1 << 64)).astype(np.uint64).view(np.int64)  # XPU addresses exceed int64.
+    # Intel XPU addresses exceed the range of int64, so they are wrapped around.
+    table = (np.array(described, object) % (1 << 64)).astype(np.uint64).view(np.int64)
     # An array continues the previous one if it has the same strides and starts where that one's page ends, on both sides.
     firsts = np.flatnonzero(np.append(True, (np.diff(table[:, :4], axis=0) != table[:-1, 4:] * (1, 0, 1, 0)).any(axis=1)))
     spans = Spans._make([*table[firsts, :4].T, np.add.reduceat(table[:, 4], firsts)])

@@ -26,7 +26,7 @@ __all__ = ["PinnedRange", "split_at_chunks", "split_extents"]
 
 log = logging.getLogger(__name__)
 
-_MAX_FAILURES = 8  # A driver may refuse to pin one chunk and accept the next.
+_MAX_FAILURES = 8  # Pinning stops only after this many failed chunks, because a driver may refuse one chunk and accept the next.
 
 
 def split_at_chunks(address: int, nbytes: int, chunk_bytes: int) -> list[slice]:
@@ -102,7 +102,8 @@ class PinnedRange:
             if self._is_released or len(errors) == _MAX_FAILURES:
                 break
             if chunk_bytes:
-                prefault(chunk)  # The driver would otherwise fault these pages in while it blocks other calls.
+                # Fault the pages in before pinning them. The driver would otherwise do so while it blocks other device calls.
+                prefault(chunk)
             try:
                 self._call(self._device.pin, chunk)
             except RuntimeError as error:
@@ -140,6 +141,6 @@ def _start_thread(target: Callable[..., None], *arguments: object) -> threading.
     thread = threading.Thread(target=target, args=arguments, name="kvferry-pin", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # The process is at its thread limit, or is exiting.
+    except RuntimeError:  # No thread could be started, because the process is at its thread limit or is exiting.
         thread.run()
     return thread

@@ -37,7 +37,7 @@ class Lease:
 
 
 class SlotTable:
-    """Grants leases in arrival order, except that sends pass leases that wait for their purpose's quota.
+    """Leases staging slots in arrival order, except that a send may overtake leases that are waiting for their quota.
 
     Attributes:
         expects_receives: Whether slots are kept free for receives. If this is cleared, call :meth:`reserve_for_receives` before
@@ -62,7 +62,7 @@ class SlotTable:
         return len(self._free)
 
     def reserve_for_receives(self) -> bool:
-        """Keep a quarter of the pool from further prefetches. Return False while earlier ones still occupy some of it."""
+        """Reserve a quarter of the staging pool for receives. Return False while prefetched KV still occupies some of it."""
         self.expects_receives = True
         return self._num_used[Purpose.PREFETCH] <= self.num_slots - 2 * self.max_lease
 
@@ -102,7 +102,8 @@ class SlotTable:
         for lease in self._waiting:
             if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
                 continue
-            # The missing slots are leased by sends, which end without another lease, so waiting is safe.
+            # Waiting for free slots cannot deadlock here: sends hold the missing ones, and a send needs no further slots to
+            # finish.
             if lease.num_slots > len(self._free):
                 break
             lease.slots = tuple(self._free[: lease.num_slots])

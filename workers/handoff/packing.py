@@ -149,7 +149,7 @@ class Packed:
         self.num_slots = 1 + max(int(move.placement.slots[-1]) for move in moves)
 
     def build_copies(self, pool: Bytes, slots: Sequence[int], first: int = 0) -> list[PageCopy]:
-        """Return the copies for the grant's slots from ``first`` on, which are ``slots`` in ``pool``."""
+        """Return the copies between the cache and the staging ``slots`` of ``pool``, from the transfer's slot ``first`` on."""
         copies = []
         leased = np.asarray(slots, np.int64)
         for pages, rows, (numbers, offsets, strides) in self._moves:

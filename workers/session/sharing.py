@@ -26,7 +26,7 @@ class Share:
 
     @staticmethod
     def fit(layout: Layout, num_ranks: int) -> Share:
-        """Return a share among ``num_ranks`` ranks, or a pool for this rank alone if their heads form no shard."""
+        """Return the rank's share of a pool for ``num_ranks`` ranks, or a private pool if their heads do not divide evenly."""
         is_aligned = (
             layout.tp_size % num_ranks == 0 and max(num_ranks, layout.head_copies) % min(num_ranks, layout.head_copies) == 0
         )

@@ -27,7 +27,7 @@ _DISCONNECT_SECONDS = 0.5
 
 
 def register() -> None:
-    # The check must fail here. Without these hooks the backend cannot be selected, so no later check would name the cause.
+    # Report missing SGLang hooks now. Without them the backend cannot be selected, so no later check would name the cause.
     if find_missing(needs.PLUGIN):
         needs.require(needs.PLUGIN)
     from kvferry.workers.sglang.compat import hooks
@@ -96,7 +96,7 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat import admission, reports, resume
     from kvferry.workers.sglang.identity.weights import get_weights_name
 
-    # This must precede the KV manager, which wraps the same methods on instances that this patches on classes.
+    # Patch SGLang's classes before creating the KV manager, which wraps the same methods on their instances.
     resume.install(get_weights_name)
     reports.install(queue.scheduler, get_weights_name)
     manager = create(queue, *args)
@@ -147,7 +147,8 @@ def _add_resume(manager: Any) -> None:
         return
     from kvferry.workers.sglang.resume import server
 
-    if find_missing(needs.MOVES):  # A decode instance's schedulers report that moves with KV are off.
+    # If this SGLang cannot move KV, still support resuming. The decode schedulers report the missing feature.
+    if find_missing(needs.MOVES):
         server.install(manager)
         return
     from kvferry.workers.sglang.resume.offers import Offers

@@ -179,7 +179,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             if loses_experts := loses_routed_experts(vllm_config):
                 report_off(OptionalFeature.KV_LOADS, "this vLLM cannot return the routed experts of external KV")
-            if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":  # vLLM has already resolved this variable's value "auto".
+            # Only "1" needs checking, because vLLM has already resolved the value "auto" of VLLM_USE_RUST_FRONTEND.
+            if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":
                 report_off(OptionalFeature.FAILOVER, "vLLM's Rust frontend cannot load kvferry's plug-in")
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
@@ -398,7 +399,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             if report.tokens and self._scheduler.splits is not None:
                 self._scheduler.splits.told(report.tokens)
             if self._staging is not None:
-                self._staging.hold_loads(report.held)  # vLLM frees the blocks of finished loads only after this call.
+                # The blocks of failed loads can still be held back here, because vLLM frees them only after this call.
+                self._staging.hold_loads(report.held)
                 self._staging.release(report.released)
             if report.sidecars:
                 self._scheduler.update_sidecars(report.sidecars)
@@ -424,7 +426,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._resumed.finish_request(request)
         self._first_tokens.finish_request(request.request_id)
         is_kept, params = self._scheduler.finish_request(request, block_ids)
-        # Routers need this flag for concurrent dispatch. A rank with the `listen` setting cannot send checksums.
+        # Tell routers whether this instance sends KV checksums, which they must know to dispatch prefill and decode concurrently.
+        # A rank with the `listen` setting cannot send them.
         if params and self._has_checksums:
             params["sends_checksums"] = not self._settings.has_listener
         return is_kept, self._audits.finish_request(request, block_ids) or params

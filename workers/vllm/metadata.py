@@ -114,7 +114,7 @@ class Chunk:
 
 
 class Writer(Enum):
-    """Which non-empty step is the last that may write some blocks: the current one, the previous one or an earlier one."""
+    """The last engine step that may write some blocks: the current, the previous or an earlier one. Empty steps do not count."""
 
     EARLIER = auto()
     PREVIOUS = auto()

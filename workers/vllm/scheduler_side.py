@@ -119,7 +119,7 @@ class SchedulerSide:
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
         self._sidecars: dict[int, SidecarStatus] = {}  # This has each rank's latest report about its sidecar.
         self._num_unidentified = 0
-        # These blocks depend on the prefix of the last split prefill, and are evicted if its transfer fails.
+        # The blocks that depend on KV that the last split prefill was still receiving. They are evicted if that transfer fails.
         self._unverified: tuple[BlockId, ...] = ()
 
         self._unfinished: dict[RequestId, Record] = {}
@@ -190,7 +190,7 @@ class SchedulerSide:
             awaited = RequestId(get_sample_id(request, index))
             record.first_sample = awaited if awaited in self._unfinished else None
         elif record.source is not None and first_id in self._unfinished:
-            # The dict is replaced, because the samples of one request may share it.
+            # Replace the dict instead of editing it, because the samples of one request may share it.
             request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}
             record.source = None
             record.first_sample = first_id
@@ -227,7 +227,8 @@ class SchedulerSide:
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
-            self._may_share = False  # A store rules out split prefill, whose suffix would not be stored.
+            # Turn split prefill off if the engine has a KV store, because the prompt's second part would not be stored.
+            self._may_share = False
         # Pending responses get the new addresses. vLLM finishes a step's requests before it delivers that step's reports, but
         # sends the responses afterwards.
         for response in self._responses:
@@ -273,7 +274,8 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # vLLM may have all these tokens in a partial block. It would then load nothing, and so get no recurrent state.
+        # If the tokens fit in a partial block, vLLM may have them all cached. It would then load nothing, and so get no recurrent
+        # state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
@@ -433,7 +435,7 @@ class SchedulerSide:
         source = Source(self._engine, (), prefill.name, tokens=tokens, may_share=self._may_share, num_outputs=prefill.num_outputs)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
         lists_blocks = is_kept and not (request.kv_transfer_params or {}).get(DISCARDS_OUTPUT)
-        # The response has the params of whichever sample finishes last.
+        # Give every sample the transfer parameters, because the response carries those of whichever sample finishes last.
         self._responses.append(response := _Response(record.id, {}, source, blocks[0] if lists_blocks else []))
         self._fill_params(response)
         return is_kept, response.params
@@ -476,15 +478,17 @@ class SchedulerSide:
         """Prepare a new request's hand-off, if a decode instance will request its KV. A prompt is offered only once."""
         request = record.request
         num_held_back = self._groups.num_held_back
-        # Under HiSparse the KV reaches its transferable blocks only some time after it has been computed.
+        # Offer no KV under HiSparse, where it reaches its transferable blocks only some time after it has been computed.
         can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
         name = get_transfer_id(request.kv_transfer_params, record.id) if can_offer else None
-        # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
+        # Hand off only requests for a single token. One that keeps decoding could be preempted, and its blocks reused while a
+        # peer reads them.
         if name is None or request.max_tokens != 1 or not can_hold_back(request, num_held_back):
             return
         if first_sample is not None and first_sample.prefill is not None:
             record.prefill = Prefill(first_sample.prefill.name, is_first=False)
-            # A later sample's response names the first sample's KV, which its own checksums would not match.
+            # Skip the KV checksums of a later sample, because its response refers to the first sample's KV, which they would not
+            # match.
             if self._has_checksums:
                 skip_checksums(request)
         else:
@@ -493,7 +497,8 @@ class SchedulerSide:
         if num_held_back:
             self._cut_prompt(request, request.num_prompt_tokens - num_held_back)
         elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
-            # The decode instance loads all but the last token, and vLLM cannot compare blocks with unequal numbers of tokens.
+            # Leave the last prompt token out of the prefill. The decode instance does not load it, and vLLM's checksums can
+            # compare only blocks with equally many tokens.
             record.prefill.uncomputed = request.prompt_token_ids[-1:]
             self._cut_prompt(request, request.num_prompt_tokens - 1)
 

@@ -327,7 +327,7 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # A non-empty target makes the sidecar allocate the pool's blocks.
+        # Giving the worker a non-empty target address tells the sidecar to allocate the pool's blocks itself.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
@@ -340,7 +340,8 @@ class WorkerSide:
 
     def _describe_store(self, share: Share) -> WorkerInfo:
         fingerprint, shards = self._cache.describe_store(self._get_base_fingerprint(), share)
-        gpu = self._store_info.pci_address if share.num_ranks == 1 else ""  # A shared pool uses the NICs of all GPUs.
+        # Name no GPU for a store pool that several ranks share, so that it uses the NICs of all GPUs.
+        gpu = self._store_info.pci_address if share.num_ranks == 1 else ""
         return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards, pci_address=gpu)
 
     def _enter_step(self, *, is_idle: bool) -> None:

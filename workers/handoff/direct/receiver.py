@@ -383,7 +383,10 @@ class DirectReceiver:
             self._end(attempt)
 
     def _distrust(self, attempt: _Attempt, error: KvferryError, *, blames_path: bool) -> None:
-        """Suspend the path if its test pattern failed, or if it failed right after passing one. Otherwise require a new test."""
+        """Require a new test of a direct path after a failed transfer.
+
+        Suspend the path instead if that transfer was the test, or came right after one.
+        """
         max_seconds = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else math.inf
         if attempt.tokens is not None and not (attempt.is_verified and blames_path):
             attempt.chooser.trust(attempt.peers, attempt.path, None)

@@ -173,7 +173,7 @@ def _name_dtype(kind: str, buffer: Buffer) -> str:
 
 
 def _number(values: Iterable[H]) -> Iterator[tuple[H, int]]:
-    """Yield each value with the number of equal ones before it."""
+    """Yield each value together with the number of times that it has occurred before."""
     counts = Counter[H]()
     for value in values:
         yield value, counts[value]

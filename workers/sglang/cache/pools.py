@@ -23,20 +23,21 @@ def view_layers(queue: Any, args: Any) -> list[list[Any]]:
     layers = [] if args.state_types else [layer for pool in pools for layer in _view(pool)]
     ours = sorted((tensor.data_ptr(), tensor[0].nbytes) for layer in layers for tensor in layer)
     are_alike = len({(len(layer), tensor.shape, tensor.dtype) for layer in layers for tensor in layer}) == 1
-    # The pools' dtypes are compared too, because both FP8 types are kept in uint8 tensors.
+    # Compare the pools' dtypes as well as the tensors', because SGLang keeps both FP8 types in uint8 tensors.
     are_alike = are_alike and len({pool.dtype for pool in pools}) == 1
     return layers if are_alike and ours == sorted(zip(args.kv_data_ptrs, args.kv_item_lens, strict=True)) else []
 
 
 def _view(pool: Any) -> list[list[Any]]:
-    # Subclasses add scales or rearrange pages, so the types must match exactly.
+    # Require the exact pool classes, because their subclasses add scales or rearrange pages.
     if type(pool) is MLATokenToKVPool:
         buffers = [pool.kv_buffer]
     elif type(pool) is MHATokenToKVPool and pool.kv_cache_layout == "nhd":
         buffers = [pool.k_buffer, pool.v_buffer]
     else:
         return []
-    shape = pool.size // pool.page_size + 1, pool.page_size  # Page 0 is padding.
+    # The tensors have one page more than the pool's size, because SGLang reserves page 0 for padding.
+    shape = pool.size // pool.page_size + 1, pool.page_size
     return [[tensor[: shape[0] * shape[1]].unflatten(0, shape) for tensor in layer] for layer in zip(*buffers, strict=True)]
 
 

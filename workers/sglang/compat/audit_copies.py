@@ -73,7 +73,8 @@ def observe_stored_states(
     tree = scheduler.tree_cache
     runner = scheduler.tp_worker.model_runner
     is_quantized = scheduler.token_to_kv_pool_allocator.state.ckpt_pool is not None
-    if is_quantized or not hasattr(tree, "tree_core"):  # The router then reports loaded states as not compared.
+    # Stored states cannot be observed with this kind of cache, so the audit will report them as not compared.
+    if is_quantized or not hasattr(tree, "tree_core"):
         return
     has_two_streams = scheduler.device != "cpu" and (get_schedule().launches_before_result or get_parallel().pp_size > 1)
     loading: list[Any] = []

@@ -43,8 +43,8 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # SGLang reports KV as leaked unless its request is in a list. HiSparse's kind of list is borrowed, because audits do not
-        # run with HiSparse.
+        # SGLang reports KV as leaked unless its request is in a list that it knows. Use the one meant for HiSparse, with which
+        # audits never run.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)

@@ -30,7 +30,8 @@ def list_load_events(tree: Any) -> list[DeviceEvent] | None:
 def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_send: bool = True) -> None:
     sender = req.disagg_kv_sender
     events = list_load_events(scheduler.tree_cache)
-    if events is None or not hasattr(sender, "load_events"):  # Health checks get SGLang's fake sender.
+    # A health check has SGLang's fake sender, which cannot wait for HiCache loads, so it is sent as usual.
+    if events is None or not hasattr(sender, "load_events"):
         send(req, allow_send=allow_send)
         return
     host_hit_length = req.host_hit_length

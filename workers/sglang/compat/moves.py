@@ -152,7 +152,7 @@ class Suspensions:
         return (self._batch is None or for_health_check) and original(for_health_check, *args, **kwargs)
 
     def _admit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Admit new requests only if the suspended ones still fit into the batch, whose size the kernels' buffers limit."""
+        """Admit new requests only if that leaves room in the batch for the requests that are suspended for a move."""
         scheduler = self._scheduler
         if self._batch is None:
             return original(*args, **kwargs)
@@ -168,8 +168,8 @@ class Releases:
 
     def __init__(self, queue: Any, is_offered: Callable[[Any], bool], on_retract: Callable[[Any], None]) -> None:
         self._pending: dict[Any, Callable[[], None]] = {}
-        # SGLang reports KV as leaked unless its request is in a list. This kind of list is borrowed, because only prefill
-        # instances use it.
+        # SGLang reports KV as leaked unless its request is in a list that it knows. Use one that only prefill instances otherwise
+        # need.
         held = KeyedReqList(ListKind.PD_ROOM_WAITERS)
 
         def release(original: Callable[..., None], /, req: Any, **options: Any) -> None:
@@ -195,7 +195,7 @@ class Releases:
 
 def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
     """Stop SGLang from freeing the pages that slide out of an offered request's windows. Return False if that is impossible."""
-    # That setting lets the prefix cache evict the pages of a request's window.
+    # With SGLANG_OPT_RELEASE_PREFILL_SWA, the prefix cache can evict the pages of a running request's sliding window.
     if find_missing(needs.WINDOW_MOVES) or envs.SGLANG_OPT_RELEASE_PREFILL_SWA.get():
         return False
     from sglang.srt.managers.schedule_batch import ScheduleBatch
@@ -240,7 +240,7 @@ def list_pages(scheduler: Any, request: Any, start: int, end: int, page_size: in
 
 
 def agree(scheduler: Any, states: Sequence[int]) -> list[int]:
-    """Return the lowest of each state among the attention ranks, which must call this together."""
+    """Return the minimum of each transfer state across the attention ranks, which must all call this together."""
     return runtime.reduce_to_min(scheduler, states)
 
 
@@ -267,7 +267,7 @@ def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) 
 
 
 def fill_metadata(queue: Any, request: Any, index: int) -> None:
-    """Write what SGLang reads from the zeroed metadata of a request that already has output."""
+    """Fill in the hand-off metadata that SGLang expects for a moved request, whose transfer has left it zeroed."""
     buffers = queue.metadata_buffers
     buffers.bootstrap_room[index][0] = request.bootstrap_room
     for column, count in enumerate(request.get_mm_token_counts(), 4):

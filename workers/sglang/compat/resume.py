@@ -110,7 +110,8 @@ def _advance_grammar(grammar: Any, tokens: list[int]) -> None:
     if grammar is not None:
         for token in tokens:
             grammar.accept_token(token)
-        grammar.current_token = tokens[-1]  # Without this, SGLang would give some grammars the last token a second time.
+        # Keep SGLang from feeding the last restored token to the grammar a second time, as it would for some grammars.
+        grammar.current_token = tokens[-1]
 
 
 def _commit_tokens(processor: Any, req: Any, output: Output) -> None:

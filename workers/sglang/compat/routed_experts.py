@@ -112,7 +112,7 @@ class _CachedSlots:
         if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
             return
         end = min(up_to, len(req.origin_input_ids) + len(req.output_ids) - 1) if req.finished() else up_to
-        # This is a view, so it shows the new slots once SGLang has moved the request to cached ones.
+        # The slot indices are a view, so they will show the cached slots once SGLang has switched the request to those.
         slots = self._slots_by_request[req.kv.req_pool_idx, req.kv.cache_protected_len : end]
         computed = slots.to(torch.int64, copy=True)
         self._has_row.index_fill_(0, computed, True)

@@ -65,7 +65,7 @@ def get_local_rank() -> int:
     """Return this scheduler's index among those of its server on this host."""
     parallel = get_parallel()
     ranks_per_host = max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes)
-    # DP attention has no separate replicas, but divides the TP ranks.
+    # With DP attention, the DP rank does not count as a replica, because it only subdivides the TP ranks.
     replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0
     return int(replica * ranks_per_host + (parallel.pp_rank * parallel.tp_size + parallel.tp_rank) % ranks_per_host)
 

@@ -132,7 +132,8 @@ class Receiver(Transfer, BaseKVReceiver):
         self.bootstrap_addr = bootstrap_addr
         self.info = PrefillInfo()
         self.calls: list[Future[Any]] = []
-        self.needs_recompute = True  # This is cleared for a resumed stream, for which the router sends the prefill request.
+        # Whether this receiver must request the prefill again itself. For a resumed stream, the router sends that request.
+        self.needs_recompute = True
         self._ranks: Mapping[Position, str] = {}
         self._incoming: IncomingHandoff | None = None
         self._aux_index = 0
@@ -176,7 +177,8 @@ class Receiver(Transfer, BaseKVReceiver):
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            # Kernels write the padding page at any time, so a direct path could not verify a transfer into it.
+            # A fully cached prompt receives only SGLang's padding page. Kernels write that page at any time, so a direct path
+            # could not verify the transfer.
             is_padding = not len(kv_indices)
             pages = PADDING_PAGE if is_padding else kv_indices
             others = manager.list_other_blocks(state_indices)

@@ -183,7 +183,8 @@ class Sender(Transfer, BaseKVSender):
     def send(self, kv_indices: Indices, state_indices: Sequence[Any] | None = None, *_: object, **__: object) -> None:
         event = self._next_send_wait_event
         self._next_send_wait_event = None
-        if self.load_events:  # The current stream needs no event, because SGLang has just read the page IDs on it.
+        # The send need not wait for the current device stream, because SGLang has just synchronized it to read the page IDs.
+        if self.load_events:
             event = join_events(self.load_events if event is None else [event, *self.load_events])
         self._num_unsent -= len(kv_indices)
         self._is_written = self._num_unsent <= 0

@@ -83,7 +83,7 @@ class IdleWaiter:
             self._poller.register(source, events)
         is_alone = get_parallel().tp_size == get_parallel().pp_size == 1
         self._sees_all_work = bool(inputs) and is_alone and not scheduler.enable_hierarchical_cache
-        # With a longer polling interval, each skipped poll would add a sleep.
+        # Sleep when idle only if SGLang polls transfers in every iteration. Otherwise each skipped poll would add a sleep.
         if get_disagg().disaggregation_decode_polling_interval <= 1:
             run_when_idle(scheduler, self._wait)
 
@@ -300,6 +300,7 @@ def _read_device_path() -> DevicePath:
 
 
 def _bind_request(transfer: object, request: Any) -> None:
-    if isinstance(transfer, Transfer):  # Health checks and warm-up requests get SGLang's fake transfer.
+    # Skip health checks and warm-up requests, which have SGLang's fake transfer instead of kvferry's.
+    if isinstance(transfer, Transfer):
         transfer.inputs = describe_inputs(request)
         transfer.tracker = get_tracker(request)

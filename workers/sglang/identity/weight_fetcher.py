@@ -31,7 +31,8 @@ class _NamedTensors:
 
     def __iter__(self) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in self._weights.items():
-            yield name, torch.as_tensor(tensor).clone()  # SGLang's weight loader may modify or keep the tensor.
+            # Yield a copy, because SGLang's weight loader may modify or keep the tensor.
+            yield name, torch.as_tensor(tensor).clone()
 
 
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:

@@ -28,7 +28,8 @@ class WeightStatus:
             self._flag.close()
         if in_session or stale_version is not None:
             self._flag = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            with suppress(OSError):  # Another rank of this server has bound the name.
+            # Binding fails harmlessly if another rank of this server has already published the same status.
+            with suppress(OSError):
                 self._flag.bind(self._get_address(None if in_session else stale_version))
 
     def explain(self, version: str) -> str | None:

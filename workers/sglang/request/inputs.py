@@ -57,7 +57,7 @@ def label_request(request: Any, lora_manager: Any) -> None:
     A request with embeddings gets a key of its own. SGLang does not cache its prefix, but a decode instance would still look it
     up, and offload its KV to the store under the token IDs.
     """
-    if hasattr(request, "kvferry_adapter"):  # SGLang queues a request again after a retraction.
+    if hasattr(request, "kvferry_adapter"):  # Label a request only once, although SGLang queues it again after a retraction.
         return
     request.kvferry_adapter = None
     label = ""
@@ -84,7 +84,8 @@ def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
     """
     adapter = request.kvferry_adapter
     digests = {"adapter": adapter.digest if adapter else ""}
-    if request.multimodal_inputs is None:  # The IDs of media placeholders can depend on the instance.
+    # Hash the tokens only for text prompts, because the token IDs of media placeholders can differ between instances.
+    if request.multimodal_inputs is None:
         tokens = pack_prompt(request.origin_input_ids)
         if output := request.output_ids[:-1]:
             tokens = tokens + pack_prompt(output)

@@ -58,7 +58,10 @@ class ComputationTracker:
             self.report = replace(self.report, difference=str(difference))
 
     def note_kv(self, weights: str, *, is_moved: bool) -> None:
-        """Record a finished hand-off from an instance with these weights. Before any step, they also made the first token."""
+        """Record that the request's KV has arrived from an instance with these ``weights``.
+
+        If no step has run here yet, those weights also produced its first token.
+        """
         was_stale = is_moved and self._earlier is not None and self._earlier.has_stale_kv
         self._kv_weights = None if was_stale else weights
         if not self._has_stepped:

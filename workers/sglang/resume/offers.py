@@ -46,7 +46,8 @@ class Offers:
                         await asyncio.sleep(_POLL_SECONDS)
         finally:
             del self._answers[name]
-            if offer is None:  # A late offer would suspend the request for nothing.
+            # Cancel the request for a KV offer, because one that came late would suspend the running request for nothing.
+            if offer is None:
                 self.withdraw(name)
         return offer if offer and offer.addresses else None
 

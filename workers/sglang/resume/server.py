@@ -206,7 +206,8 @@ class ServerAdapter:
             self._manager.abort_request(tokenized.rid)
         request.state = state
         state.kvferry_check = request.check
-        if state.obj.stream and self._settings.has_parsers:  # Merged steps need splitting only for tool and reasoning parsers.
+        # Step boundaries are needed only by tool and reasoning parsers, for which merged steps must be split again.
+        if state.obj.stream and self._settings.has_parsers:
             _observe_steps(state, request.results)
         await original(tokenized)
         request.check.note_submitted()
@@ -216,7 +217,8 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
     """Give a request an alias of the ID that its client knows, unless it can run under that ID. Return whether it has one."""
     known = stream.earlier_ids[0].strip('"') if stream and stream.earlier_ids else None
     if known and known != obj.rid and not _is_client_id(obj.rid, known):
-        obj.rid = draw_alias(known)  # The client knows an ID that the previous instance has generated.
+        # Use an alias of the ID that the previous instance generated, because that is the one that the client knows.
+        obj.rid = draw_alias(known)
     elif is_retry and obj.rid:
         obj.rid = draw_alias(obj.rid) if isinstance(obj.rid, str) else [draw_alias(each) for each in obj.rid]
     else:
@@ -231,7 +233,8 @@ def _is_client_id(rid: object, known: str) -> bool:
 
 def _observe_steps(state: Any, results: Results) -> None:
     """Record each step's boundary when the next step arrives in a ``ReqState``, which is when SGLang could merge the two."""
-    append_text = WeakMethod(state.append_text)  # A reference cycle would keep the prompt until the next collection.
+    # Avoid a reference cycle, which would keep the prompt in memory until the next garbage collection.
+    append_text = WeakMethod(state.append_text)
     tokens = state.output_ids
     previous = ""
 

@@ -95,7 +95,8 @@ class Settings:
                 settings["tool parser"] = self._tool_parser
         if not params.ignore_eos:
             settings["end-of-sequence tokens"] = self._end_tokens
-        if params.stop_strs or params.stop_regex_strs:  # A chat template can add stop strings.
+        # Compare the stop strings too, because a server's chat template can add some to those of the request.
+        if params.stop_strs or params.stop_regex_strs:
             settings["stop strings"] = hash_values(sorted(params.stop_strs), sorted(params.stop_regex_strs))
         if params.logit_bias:
             settings["logit bias"] = hash_values(sorted(params.logit_bias.items()))

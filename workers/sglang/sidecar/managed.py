@@ -30,7 +30,8 @@ def ensure_sidecar() -> str:
     node_rank = get_parallel().node_rank
     given = options.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR")
     socket_dir = Path(str(given)).expanduser() if given else locate_scratch(derive_token(serving.host, serving.port))
-    # A scheduler has its server's command line. Programs that embed the engine, such as Dynamo, leave the port unused.
+    # Infer from the inherited command line whether the server has an HTTP port. Programs that embed the engine, such as Dynamo,
+    # have none.
     has_http = ("serve" in sys.argv[1:2] or "launch_server" in sys.argv[0]) and not serving.grpc_mode
     server = ApiServer(serving.host, serving.port, bool(serving.ssl_certfile)) if has_http else None
     facts = EngineFacts(get_host_address(), server=server, suffix=f"n{node_rank}" if node_rank else "")

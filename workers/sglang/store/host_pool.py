@@ -23,7 +23,7 @@ _MARKER_BYTES = 64 << 10
 
 def count_rows(pool: Any) -> int:
     """Return the number of rows, each with all the rank's heads, in a contiguous span of a page, or 0 if that is unknown."""
-    # Subclasses add scales or rearrange pages, so the types must match exactly.
+    # Require the exact pool classes, because their subclasses add scales or rearrange pages.
     if type(pool).__name__ not in ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost") or pool.storage_format_tag:
         return 0
     if pool.layout in ("page_first", "page_first_direct"):

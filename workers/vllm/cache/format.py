@@ -173,7 +173,7 @@ def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheForma
     vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
     """
     if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
-        return ()  # The layout lists the layers in model order.
+        return ()  # The fingerprint needs no clause about placement, because this layout already lists the layers in model order.
     groups = [list(group) for _, group in groupby(stages[0], lambda layer: layer.group)]
     actual = [[layer.name for layer in sorted(group, key=lambda layer: layer.view.offset)] for group in groups]
     implied = [[layer.name for layer in _cluster(group, lambda layer: layer.encoding)] for group in groups]
@@ -211,7 +211,7 @@ def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology
     if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
         return None
     specs = [spec for spec, _ in groupby(layer.spec for layer in layers)]
-    # The layers' order in memory would depend on how they are divided among pipeline stages.
+    # No uniform layout is possible if the layers' order in memory depends on their division among pipeline stages.
     if len(stages) > 1 and len(set(specs)) < len(specs):
         return None
     groups = [[layer.view for layer in group] for _, group in groupby(local, lambda layer: layer.group)]

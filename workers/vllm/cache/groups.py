@@ -44,7 +44,7 @@ class Group:
         return not (self.window or self.chunk or self.is_ring)
 
     def find_needed(self, num_tokens: int) -> range:
-        """Return the positions in the block table that the token after ``num_tokens`` tokens needs."""
+        """Return the positions in the block table of the blocks that attention still reads after ``num_tokens`` tokens."""
         if self.is_ring or not self.is_transferred:
             return range(self.is_transferred and num_tokens > 0)
         first = max(0, num_tokens + 1 - self.window) if self.window else 0
@@ -93,7 +93,7 @@ class Groups:
 
     @property
     def lags_only_in_states(self) -> bool:
-        """Whether recurrent states are all that can be missing from a prefix that the full-attention group has cached."""
+        """Whether a prefix that the full-attention group has cached can lack only recurrent states, and no other KV."""
         others = [group for group in self.members if not (group.is_state or group.is_ring)]
         return any(group.is_state for group in self.members) and len(others) == 1 and not (others[0].window or others[0].chunk)
 

@@ -23,7 +23,7 @@ from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = ["add_route", "follow_pool", "has_feed"]
 
-# The API server can call any method of an engine core by its name.
+# The name of the polling method that is added to the engine core. The API server can call any such method by name.
 _POLL_METHOD = "kvferry_read_cache"
 _FEED_METHOD = "kvferry_request_cache_update"
 
@@ -97,7 +97,8 @@ class _PoolFollower:
 
     def _reset(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        self._collect()  # The reset's event is collected now, because an idle engine runs no step that would collect it.
+        # Collect the KV event of the prefix cache's reset now, because an idle engine runs no step that would collect it.
+        self._collect()
         return result
 
     def _skip_repeats(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -131,7 +132,7 @@ class _EngineCores:
 
     async def call(self, method: str, rank: int, argument: str) -> bytes:
         """Return the result of an engine core's method, or b"" if it has none or fails."""
-        # vLLM logs an error if the result arrives for a call that was cancelled.
+        # Shield the call from cancellation, because vLLM logs an error if a result arrives for a cancelled call.
         return await asyncio.shield(self._call(method, rank, argument))
 
     async def _call(self, method: str, rank: int, argument: str) -> bytes:

@@ -143,7 +143,7 @@ def read_state_slices(spec: Any) -> list[StateSlice]:
         _, num_channels, num_rows, row_bytes = view.shape
         if view[0].is_contiguous():
             offsets = [view.storage_offset()]
-        else:  # Each row of the convolution has the channels of all projections.
+        else:  # Each row of the convolution state has the channels of all projections, so a rank's slice recurs in every row.
             offsets = [view.storage_offset() + row * view.stride(2) for row in range(num_rows)]
         slices.append(StateSlice(offsets, num_channels, num_rows * row_bytes // len(offsets), component.max_tp_shards))
     return slices
@@ -174,7 +174,7 @@ def choose_cache_layout(engine: VllmConfig) -> str:
         frame = frame.f_back
     known = frame.f_locals if frame is not None else {}
     specs = known.get("kv_cache_specs", ())
-    layers = known.get("layer_configs", specs)  # From 0.35 on, a layer's window is not part of its spec.
+    layers = known.get("layer_configs", specs)  # From vLLM 0.35 on, a layer's sliding window is not part of its KV cache spec.
     # MultiConnector passes its children a copy of the configuration, and fails unless they all request the same layout.
     is_only_connector = known.get("vllm_config") is engine
     is_suitable = (
@@ -184,7 +184,8 @@ def choose_cache_layout(engine: VllmConfig) -> str:
         and all(layer == layers[0] for layer in layers)
         and _is_plain(specs[0])
         and (specs[0].block_size in _UNSPLIT_BLOCK_TOKENS or not engine.cache_config.user_specified_block_size)
-        and engine.speculative_config is None  # The draft model may have another backend, with other kernel blocks.
+        # Speculative decoding rules out the block-major layout, because the draft model's backend may use other kernel blocks.
+        and engine.speculative_config is None
         and engine.attention_config.hisparse_config is None
     )
     return "BLHNC" if is_suitable else "HND"

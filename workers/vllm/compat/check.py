@@ -143,7 +143,7 @@ def loses_routed_experts(engine: VllmConfig) -> bool:
 def _check(needs: Sequence[Need], *, warns: bool = False) -> None:
     try:
         installed = version("vllm")
-    except PackageNotFoundError:  # vLLM is on the path without having been installed.
+    except PackageNotFoundError:  # vLLM has no version metadata, because it is on the Python path without having been installed.
         return
     if warns or find_missing(needs):
         check_engine("vLLM", installed, TESTED, needs)

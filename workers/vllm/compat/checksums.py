@@ -25,7 +25,7 @@ def drop_checksums(request: Request) -> None:
 
 def skip_checksums(request: Request) -> None:
     """Keep vLLM from computing checksums for a prefill request and adding them to its response."""
-    # The dict is replaced, because the samples of one request may share it.
+    # Replace the dict instead of editing it, because the samples of one request may share it.
     request.kv_transfer_params = request.kv_transfer_params | {"do_remote_decode": False}
 
 

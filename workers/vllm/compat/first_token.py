@@ -115,7 +115,8 @@ def _find_final_status(scheduler: Any, request: Request, token: int) -> Any:
     if not scheduler.structured_output_manager.accept_tokens(request, [token]):
         return type(waiting).FINISHED_ERROR
     final = request.status if check_stop(request, scheduler.max_model_len) else None
-    request.status = waiting  # ``finish_requests`` skips a request that has a final status.
+    # Restore the waiting status, because vLLM's ``finish_requests`` skips a request that already has a final one.
+    request.status = waiting
     return final
 
 
@@ -156,7 +157,8 @@ def watch_sampling(runner: Any, take_callback: Callable[[], OnSampled | None]) -
 
 def _watch_output(pending: Any, on_sampled: OnSampled) -> None:
     def get_output() -> Any:
-        del pending.get_output  # The reference cycle would keep the step's device tensors until a garbage collection.
+        # Break the reference cycle, which would keep the step's device tensors alive until a garbage collection.
+        del pending.get_output
         output = None
         try:
             output = pending.get_output()

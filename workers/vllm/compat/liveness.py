@@ -39,5 +39,6 @@ async def _ping(cores: Any) -> None:
 
 async def _ping_core(cores: Any, engine: bytes) -> None:
     call = asyncio.gather(cores._call_utility_async("is_scheduler_paused", engine=engine), return_exceptions=True)
-    while not call.done() and engine in cores.core_engines:  # An engine that is scaled down never responds.
+    # Stop waiting for an engine that has been scaled down, because it will never respond.
+    while not call.done() and engine in cores.core_engines:
         await asyncio.wait([call], timeout=1)

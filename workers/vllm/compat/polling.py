@@ -57,7 +57,7 @@ class IdleAffinity:
         self._original: set[int] | None = None  # This holds the original CPU affinity while the thread is confined to one core.
 
     def rest(self) -> None:
-        """Confine the thread to its last core."""
+        """Confine the polling thread to the last of its CPU cores."""
         if self._original is None:
             own = os.sched_getaffinity(0)
             self._set_affinity({max(own)})
@@ -101,7 +101,8 @@ def pause_between_steps(take_pause: Callable[[], float]) -> None:
 
 
 def _find_queues() -> list[Any]:
-    if (worker := find_on_stack("WorkerProc")) is not None:  # A forked worker also has the engine core on its stack.
+    # Look for a worker first, because a forked worker also has the engine core on its call stack.
+    if (worker := find_on_stack("WorkerProc")) is not None:
         queues = [getattr(worker, "rpc_broadcast_mq", None)]
     else:
         queues = getattr(getattr(find_on_stack("EngineCore"), "model_executor", None), "response_mqs", [])

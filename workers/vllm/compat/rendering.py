@@ -34,7 +34,7 @@ async def render(state: Any, path: str, body: object) -> Sequence[int]:
     method = getattr(state.serving_render, METHODS[path])
     request = _find_request_type(method.__func__).model_validate(body)
     rendered = await method(request)
-    if isinstance(rendered, list):  # A completion can have several prompts.
+    if isinstance(rendered, list):  # A completion request can have several prompts, of which only the first is used.
         rendered = rendered[0]
     return getattr(rendered, "token_ids", None) or ()
 

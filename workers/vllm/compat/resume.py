@@ -90,7 +90,8 @@ def list_connectors(engine: VllmConfig) -> list[type]:
 
 def restore_outputs(request: Request, tokens: list[int]) -> None:
     request.append_output_token_ids(tokens)
-    request.prefill_stats = None  # vLLM also clears these after the first token, and asserts that they cover only the prompt.
+    # Clear the prefill statistics, as vLLM does after the first token. It asserts that they cover only the prompt.
+    request.prefill_stats = None
 
 
 def can_extend_prompt(engine: VllmConfig, request: Request) -> bool:
@@ -148,7 +149,7 @@ def find_api_request() -> Any:
 
 
 def build_discarded(request: Any, *, owns_handoff: bool) -> Any:
-    """Return what the engine must get in place of an ``EngineCoreRequest`` that will not run, or None if it needs nothing.
+    """Return the request to send to the engine in place of one that will not run, or None if the engine needs none.
 
     The API server sends each image only once, and has already noted these as sent. The engine caches them and aborts the returned
     request, which also releases the KV that a prefill instance keeps for it.

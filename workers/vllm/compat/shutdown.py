@@ -24,7 +24,8 @@ from kvferry.workers.vllm.compat.runtime import find_on_stack
 _FEATURE = OptionalFeature.MOVES_AT_SHUTDOWN
 _COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", "to delay a shutdown")
 _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
-_HAS_HANDOFFS = "kvferry_has_handoffs"  # The API server can call any method of an engine core by its name.
+# The name of the engine core's added method that reports pending hand-offs. The API server calls it by this name.
+_HAS_HANDOFFS = "kvferry_has_handoffs"
 # An engine core responds between two steps. If it takes longer than this while it runs no router's request, it counts as hung.
 _CORE_SECONDS = 10.0
 
@@ -42,7 +43,8 @@ def guard_launchers() -> None:
     supervisor = getattr(sys.modules.get("vllm.entrypoints.launchers.dp_supervisor"), "DPSupervisor", None)
     if hasattr(supervisor, "_start_children"):
         intercept(supervisor, "_start_children", _start_supervised_servers)
-    if multiprocessing.parent_process() is not None and find_gate() is not None:  # A spawned worker inherits no patches.
+    # Apply the patch again in a spawned worker process, which inherits none from its parent.
+    if multiprocessing.parent_process() is not None and find_gate() is not None:
         _guard_planner()
 
 

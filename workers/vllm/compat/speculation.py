@@ -14,7 +14,8 @@ def count_lookahead(engine: VllmConfig) -> int:
     config = engine.speculative_config
     if config is None or config.method not in ("eagle", "eagle3", "mtp"):
         return 0
-    if hasattr(config, "use_gemma4_mtp") and config.use_gemma4_mtp():  # Gemma 4's MTP drafter reads the target model's KV.
+    # Gemma 4's MTP drafter reads the target model's KV, so no KV depends on later tokens.
+    if hasattr(config, "use_gemma4_mtp") and config.use_gemma4_mtp():
         return 0
     return int(getattr(engine, "num_prefill_lookahead_tokens", 1))
 
@@ -23,7 +24,8 @@ def force_token(request: Request, token: int) -> None:
     """Make a prefill whose output is discarded sample ``token``, unless it has a grammar, which would then fail the request."""
     if request.use_structured_output:
         return
-    params = copy(request.sampling_params)  # The samples of one request may share their SamplingParams.
+    # Edit a copy of the SamplingParams, because the samples of one request may share them.
+    params = copy(request.sampling_params)
     params.allowed_token_ids = [token]
     params.min_tokens = 0
     params._bad_words_token_ids = None

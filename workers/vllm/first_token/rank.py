@@ -60,7 +60,8 @@ class RankTokens:
             if not self._is_enabled:
                 self._received[load.request] = TokenOutcome.ENGINE
             elif load.adapter is not None and (adapters is None or load.adapter.id not in adapters.list_loaded()):
-                # The adapter is not loaded yet, and its files may change before the first step reads them.
+                # Do not use the received first token if its LoRA adapter is not loaded yet, because the adapter's files may still
+                # change.
                 self._received[load.request] = TokenOutcome.ADAPTER
             else:
                 self._received[load.request] = decode(metadata, self._vocab_size) or TokenOutcome.NOT_SENT

@@ -115,7 +115,8 @@ class FirstTokens:
             self._counts[self._obstacle] += 1
             return
         request = self._scheduler.requests.get(load.request)
-        if request is None or request.is_finished():  # vLLM can plan a load between two steps.
+        # The request may have finished by now, because vLLM can plan a load between two steps.
+        if request is None or request.is_finished():
             return
         obstacle = find_obstacle(request)
         if obstacle is None and request.num_computed_tokens < request.num_prompt_tokens:

@@ -35,7 +35,7 @@ def find_obstacle(request: Request) -> TokenOutcome | None:
     if params.min_tokens:  # Routers remove min_tokens from a prefill request, which asks for only one token.
         return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
-    # The router that ordered this audit could not check a token from the prefill instance.
+    # Sample the first token locally for an audit without digests, whose router cannot check a token from the prefill instance.
     if order is not None and not order.wants_digests:
         return TokenOutcome.AUDIT
     return None

@@ -148,7 +148,7 @@ class TransferAgent(Runtime):
         """Start receiving KV from prefill instances."""
         prefix = self.prefix if any(load.in_step for load in loads) else None
         self._loads.start(loads, prefix)
-        # Without a sidecar, the load would wait for the next step, while this step waits for the load.
+        # Without a sidecar, abort a split prefill's load. It would wait for the next step, while this step waits for it.
         if prefix and self.connection.is_lost:
             prefix.give_up()
 
@@ -183,7 +183,7 @@ class TransferAgent(Runtime):
             self._offers.layer_written()
 
     def end(self) -> list[Future[None]]:
-        """Report that the step has computed all layers. Return the copies that go on reading the blocks of its chunks."""
+        """Report that the step has computed all layers. Return the GPU downloads that still read its blocks."""
         return self._offers.end()
 
     def wait_for_loads(self) -> None:

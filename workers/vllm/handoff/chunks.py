@@ -139,9 +139,7 @@ class StagingPlanner:
     def _cut_prefix(
         self, req_id: RequestId, request: Request, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]]
     ) -> list[Prefix]:
-        """Return a request's cached prefix, split by the last step that may write it: an earlier, the previous or the current
-        one.
-        """
+        """Split a request's cached prefix by when its KV is final: already, after the previous step, or after this one."""
         written = self._count_written(request)
         spans = (
             (Writer.EARLIER, 0, written.before_previous),

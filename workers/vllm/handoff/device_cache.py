@@ -126,7 +126,7 @@ class DeviceCache:
         return self.packer
 
     def hold_until(self, hold: int | LoadHold, work: Sequence[Work]) -> None:
-        """Let the scheduler free the blocks of ``hold`` once all of ``work`` is done."""
+        """Keep the blocks of ``hold`` from being freed by the scheduler until all copies or transfers in ``work`` are done."""
         self._holds[hold] = work
 
     def take_released(self) -> tuple[int | LoadHold, ...]:

@@ -1,4 +1,4 @@
-"""Turns vLLM's loads into loads of the hand-off engine, and reports them to the engine thread when they have ended."""
+"""Receives the KV that vLLM's scheduler has planned to load, and reports to the engine thread when each load has ended."""
 
 from __future__ import annotations
 

@@ -73,7 +73,8 @@ class Offers:
     """The prompts that one rank offers. Engine thread only. ``cache`` is None if the KV cache is in the arena."""
 
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
-        self._defers_offers = cache is not None and rank > 0  # The router waits only for the offer of rank 0.
+        # Ranks other than 0 may delay their offers to batch messages, because the router waits only for the offer of rank 0.
+        self._defers_offers = cache is not None and rank > 0
         self._offers_checksums = rank == 0
         self.sends_tokens = False  # If set, the hand-off of a whole prompt waits for its first token.
         self._engine = engine
@@ -124,7 +125,7 @@ class Offers:
                 self._engine.run(self._sender.report_layer, out)
 
     def end(self) -> Copies:
-        """Report that the step's kernels are queued. Return the copies that go on reading the blocks of its chunks."""
+        """Report that the step's kernels are queued. Return the GPU downloads that still read the blocks that it computes."""
         chunks = self._chunks
         ending = self._ending
         self._chunks = ()
@@ -244,12 +245,13 @@ class Offers:
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
-        if self._cache is None:  # Sender.compute has already announced all remaining blocks, so they form one run.
+        # For a cache in shared memory, all remaining blocks were announced together, so they must complete as one range.
+        if self._cache is None:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # The announcement is not deferred for a packed hand-off. Its reader separates the earlier blocks by itself, and
-                # needs time to plan the remaining ones.
+                # A packed hand-off announces its last blocks before they are computed, so that the decode rank has time to plan
+                # them. That rank requests the earlier blocks separately, so they are not delayed.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -269,7 +271,8 @@ class Offers:
                     self._sender.withdraw(out, error)
             prefill.prompt = prompt
             return prefill
-        self._withdraw(prefill, may_return=True)  # An existing attempt was preempted after its last step had started.
+        # Withdraw any earlier attempt at this prefill. One exists only if it was preempted after its last step had started.
+        self._withdraw(prefill, may_return=True)
         is_repeat = prefill is not None
         cache = self._cache
         shards = self._shards

@@ -72,7 +72,7 @@ class StepWrites:
             # An asynchronous scheduler counts draft tokens as computed until they are rejected.
             first = min(request.num_computed_tokens, request.num_tokens - 1)
             index = first // self._hash_tokens
-            # The request completes no block in this step.
+            # Skip a request that completes no block in this step.
             if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:
                 continue
             if hashes := request.block_hashes:
@@ -84,7 +84,7 @@ class StepWrites:
 
 
 def _find_first_write(request: Request, writes: Sequence[_Write], end: int) -> int:
-    """Return the first of a request's tokens that one of ``writes`` may reach, or ``end`` if that is less."""
+    """Return the first token of a request whose KV one of ``writes`` may still change, but at most ``end``."""
     hashes = request.block_hashes
     for first, index, block_hash in writes:
         if first < end and (block_hash is None or (index < len(hashes) and hashes[index] == block_hash)):

@@ -83,10 +83,11 @@ def hash_object_listing(url: str) -> str:
     except ImportError:
         raise ModelFilesError(what, why="the extra kvferry[object] is not installed") from None
     try:
-        # vLLM has already used the endpoint, so plain HTTP needs no second opt-in.
+        # Allow plain HTTP without an opt-in, because vLLM has already loaded the model from this endpoint.
         store = from_url(url, client_options={"allow_http": True}, retry_config={"retry_timeout": timedelta(seconds=30)})
         objects = [each for each in store.list_with_delimiter()["objects"] if each["path"].endswith(".safetensors")]
-    except (BaseError, OSError, ValueError) as error:  # The exception may quote a signed URL.
+    except (BaseError, OSError, ValueError) as error:
+        # The exception's text must not be shown, because it may quote a signed URL.
         raise ModelFilesError(what, why=redact(str(error).partition("\n")[0])) from None
     if not objects or not all(each["e_tag"] for each in objects):
         raise ModelFilesError(what, why="the object store lists no safetensors files with ETags")

@@ -52,7 +52,7 @@ def build_fingerprint(
     """
     model = engine.model_config
     rope = rope_of(model.hf_text_config.to_dict())
-    if "longrope" in rope:  # LongRoPE's factors depend on the maximum sequence length.
+    if "longrope" in rope:  # The fingerprint needs the maximum sequence length, because LongRoPE's scaling factors depend on it.
         rope += f", {model.max_model_len} tokens at most"
     traits = (
         base.dtype,
@@ -96,11 +96,12 @@ def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: S
     heads = layout.held_heads
     if parts.is_cut:  # With max_tp_size, the rank's heads are left out, because each hand-off names the shard that it wants.
         yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
-    elif len(heads) < layout.total_heads:  # Ranks with other heads have different bytes for the same tokens.
+    elif len(heads) < layout.total_heads:
+        # The fingerprint names the rank's heads, because ranks with other heads have different bytes for the same tokens.
         yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
     if layout.layers < layout.total_layers:
         yield f"layers {layout.first_layer} to {layout.held_layers[-1]} of {layout.total_layers}"
-    if len(groups) > 1:  # A block holds different layers in each KV cache group.
+    if len(groups) > 1:  # The fingerprint describes the KV cache groups, because a block holds different layers in each of them.
         yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
 
 

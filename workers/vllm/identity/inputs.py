@@ -128,7 +128,8 @@ class Adapters:
         """Return the digest of the weights that a request for ``adapter`` runs with, or None if they are unknown."""
         if adapter.id in self._manager.list_adapters():
             return self._digests.get(adapter.id)
-        return self.files.hash(adapter.path)  # A decode instance loads the adapter only after the hand-off.
+        # The adapter may not be loaded yet, because a decode instance loads it only after the hand-off.
+        return self.files.hash(adapter.path)
 
     def list_loaded(self) -> dict[int, str | None]:
         """Return the digest of each loaded adapter, by its ID."""

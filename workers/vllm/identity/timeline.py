@@ -29,7 +29,7 @@ class ModelChange(NamedTuple):
 
 
 def draw_unknown_name() -> str:
-    """Return a name for unidentified content, which matches only itself."""
+    """Return a random identity for unidentified weights or adapters, so that it matches no other."""
     return f"unknown-{uuid.uuid4().hex}"
 
 
@@ -55,7 +55,8 @@ class ModelTimeline:
     """The weights and adapters of all ranks, as of the step whose output the scheduler is processing."""
 
     def __init__(self) -> None:
-        # Each pending change is paired with the last step that was planned before the scheduler knew of it.
+        # The reported changes of weights or adapters that have yet to be applied, each with the last step planned before its
+        # report.
         self._pending: list[tuple[ModelChange, int]] = []
         # The content that each rank has loaded is keyed by adapter ID or BASE, and then by rank.
         self._rank_names: dict[int, dict[int, str]] = {}

@@ -151,7 +151,7 @@ class WeightWatcher:
         return self._history.identity
 
     def _ensure_baseline(self) -> None:
-        """Checksum the parameters unless an earlier checksum still has to be compared with them."""
+        """Checksum the model's parameters to detect later writes, unless an earlier checksum is still waiting to be compared."""
         self._baseline = self._baseline or self._checksum_parameters()
 
     def _checksum_parameters(self) -> str | None:
@@ -214,7 +214,9 @@ class WeightWatcher:
 
     def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
         wake_up(tags)
-        self._may_have_changed = True  # Trainers write parameters between waking the weights and waking the KV cache.
+        # Any wake-up may follow a change of weights, because trainers write parameters between waking the weights and the KV
+        # cache.
+        self._may_have_changed = True
         if tags is None or "weights" in tags:
             self._is_asleep = False
             self._ensure_baseline()
@@ -236,7 +238,8 @@ class WeightWatcher:
             self._replace_identity(unknown("the weights were reloaded in kernel format"))
         elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):
             self._replace_identity(identity)
-        self._in_session = False  # Operators recover from an abandoned weight update by reloading the weights.
+        # A reload ends any open update session, because that is how operators recover from an abandoned weight update.
+        self._in_session = False
         self._end_update()
 
     def _start_session(self, start: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -256,7 +259,7 @@ class WeightWatcher:
         if not self._in_session:  # This update is for the draft model, whose weights do not affect the output.
             finish(*args, **kwargs)
             return
-        # The parameters' checksum is still set only if the update loaded no tensor, and then they must not have changed.
+        # If the update loaded no tensor, the earlier checksum of the parameters is still set, and must still match them.
         baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)

@@ -33,7 +33,7 @@ _MAX_ROUNDS = 256
 
 
 class Call(NamedTuple):
-    """One request to a prefill rank, for the segment ``number`` of the ``num_segments`` that this rank gets from it."""
+    """One request for packed KV to a prefill rank. It is segment ``number`` of the ``num_segments`` from that rank."""
 
     rank: int
     reader: int
@@ -92,7 +92,10 @@ class Packer:
         return batches, [call for rank, call in calls.items() if rank not in totals]
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[BlockTable]) -> Packed:
-        """Locate ``pieces`` in this rank's cache and assign them staging slots. Raises LayoutMismatchError if it lacks one."""
+        """Locate the requested slices of KV in this rank's cache, and assign them staging slots.
+
+        Raises LayoutMismatchError if the rank lacks one.
+        """
         with _as_mismatch():
             self._require_all_layers()
             sized = [self._measure(piece) for piece in pieces]
@@ -107,7 +110,7 @@ class Packer:
         return self._memory.view(layer.offset + self._locate(sized.piece)[0], layer.stride, sized.unit_bytes, layer.num_rows)
 
     def _locate(self, piece: Piece) -> tuple[int, int]:
-        """Return the offset and size of a piece within a kernel block."""
+        """Return the byte offset and size of a requested slice of KV within one attention-kernel block."""
         layers = self._model.layers
         if piece.layer >= len(layers) or piece.part >= len(layers[piece.layer].parts):
             raise ValueError(f"this engine has no part {piece.part} of layer {piece.layer}")
@@ -163,9 +166,10 @@ class PackedCredits:
         self._num_requests = Counter[int]()  # This counts the requests that each source rank got while it was still prefilling.
         self._early: deque[Credit] = deque()
         whole = self._plan_round(self._left)
-        # The final round's batches are reset to None, and planned again, once an earlier round has taken some of their blocks.
+        # The planned batches of the load's final round of requests. None means that they must be planned again, because an
+        # earlier round has taken some of their blocks.
         self._last: deque[Credit] | None = deque(whole)
-        # Limiting the rounds keeps each request's num_segments within MAX_BLOCKS.
+        # Limit the rounds of requests during a prefill, so that the segment count stays within the protocol's limit, MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -223,7 +227,9 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            if not end_token:  # The sidecar expects further requests until it has seen the last segment number.
+            # The final round must end on the last segment number, because the sidecar expects more requests until it has seen
+            # that.
+            if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)
         request = replace(self._request, **call._asdict(), is_redundant=not pieces, pieces=pieces, end_token=end_token)

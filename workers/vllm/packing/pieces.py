@@ -1,4 +1,4 @@
-"""Decides which prefill ranks send which pieces to a decode rank, and where a piece is in a cache. Pure.
+"""Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. Pure.
 
 A page consists of *parts*, each a row of equal shards that tensor parallelism deals out in order.
 
@@ -110,7 +110,7 @@ class BlockTable(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """The prefill ranks that send some shards of one part of a page, for the blocks on their context-parallel ``dcp_rank``."""
+    """The prefill ranks from which a decode rank gets some shards of one layer, for the blocks on one context-parallel rank."""
 
     layer: int
     part: int
@@ -120,7 +120,7 @@ class _Route(NamedTuple):
 
 
 def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[BlockTable]) -> dict[tuple[int, ...], list[Piece]]:
-    """Return the pieces that fill the blocks in ``tables``, by the prefill ranks that send them together.
+    """Return the slices of KV that fill the blocks in ``tables``, grouped by the prefill ranks that send them.
 
     Raises:
         ValueError: The prefill engine has other layers, or none of its ranks holds a piece.
@@ -148,7 +148,7 @@ def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
 
 
 def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable]) -> Indices:
-    """Return the kernel blocks of a piece in a rank's cache. Raises ValueError if the rank does not hold it.
+    """Return the attention-kernel blocks that hold a slice of KV. Raises ValueError if the rank does not have it.
 
     A peer with larger blocks asks for units beyond the prompt or its window. They get the nearest block, as any finite KV will
     do.

@@ -89,7 +89,9 @@ async def follow(
     turn = generation.turn
     async with aclosing(results):
         try:
-            result = await anext(results, None)  # Submitting the sequences has filled in ``call.replayed``.
+            # Await the engine's first result before replaying, because the earlier outputs are collected when the request is
+            # submitted.
+            result = await anext(results, None)
             for position, earlier in sorted(call.replayed.items()):
                 async with turn:
                     while generation.num_replayed < position:

@@ -81,7 +81,8 @@ class ModelCheck:
             sequence.first_step = self.last_planned_step + 1
             self._unreported.add(req_id)
         if req_id in self._unproven and not may_have_changed and not self._timeline.has_pending_changes:
-            if self._timeline.get_name(BASE) is None:  # The ranks report their weights only with their first step.
+            # Keep the request waiting while the weights are unknown. The ranks report them only with their first step.
+            if self._timeline.get_name(BASE) is None:
                 return False
             self._check(req_id, has_run=False)
         return req_id not in self._refusals
@@ -137,7 +138,8 @@ class ModelCheck:
         return encode(self._describe(sequence))
 
     def _take_number(self, step: Step) -> int:
-        while self._steps:  # vLLM drops the steps in flight when it recovers from a fault.
+        # Skip over older steps that never finished, because vLLM drops the steps in flight when it recovers from a fault.
+        while self._steps:
             planned, number = self._steps.popleft()
             if planned is step:
                 return number

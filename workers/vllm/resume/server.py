@@ -89,7 +89,7 @@ class ServerAdapter:
         if prompt.resolved is None:
             return None
         states = [sample.state for sample in prompt.samples.values()]
-        # Some of the request's samples are still being submitted.
+        # No snapshot is possible while some of the request's samples are still being submitted.
         if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):
             return None
         outputs = tuple(map(_read_output, states))

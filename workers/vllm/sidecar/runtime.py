@@ -61,7 +61,7 @@ class SidecarConnection(Session):
         self._lost = lost
         self._lock = threading.Lock()
         self._live: tuple[Attachment, Link] | None = None
-        # The engine thread may be moving the KV cache to this session's shared memory.
+        # The sidecar session last given to the engine thread, which may still be moving the KV cache to its shared memory.
         self._offered: tuple[Attachment, Link] | None = None
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class SidecarConnection(Session):
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the session. The engine continues in private memory with local prefill."""
-        if _ is not None:  # The parameter is used, but its name is part of a released API.
+        if _ is not None:  # The error parameter is named `_` although it is used, because that name is part of a released API.
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
             with self._engine.batch:

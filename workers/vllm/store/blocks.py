@@ -59,7 +59,7 @@ class EngineBlocks:
         return None if block is None or block.is_null else block
 
     def get_all(self, ids: Iterable[int]) -> list[KVCacheBlock | None]:
-        """Return the blocks with these IDs, and None for each that has left its window."""
+        """Return vLLM's blocks with these IDs, and None for each that has left its sliding window."""
         return [None if block.is_null else block for block in map(self._pool.blocks.__getitem__, ids)]
 
     def find_cached(self, hashes: Sequence[object], num_tokens: int, group: int) -> KVCacheBlock | None:
@@ -69,7 +69,10 @@ class EngineBlocks:
         return found[0] if found else None
 
     def note(self, blocks: Iterable[KVCacheBlock | None]) -> Sequence[Noted]:
-        """Remember complete blocks until :meth:`claim` or :meth:`forget`. None stands for one that has left its window."""
+        """Remember complete blocks that are waiting to be stored, until :meth:`claim` or :meth:`forget`.
+
+        An entry is None if its block has left the sliding window.
+        """
         listed = list(blocks)
         noted = _NotedBlocks(listed, [b"" if block is None else block.block_hash for block in listed])
         self.hold(_list_held(noted))

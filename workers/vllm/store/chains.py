@@ -150,12 +150,12 @@ class Chains:
         return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
-        """Return one window or state block for each boundary in a range, with which to probe whether its tail is stored."""
+        """Return one block for each prefix length in a range, whose presence shows that the window or state there is stored."""
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
         return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]
 
     def list_edges(self, boundary: int) -> list[Entry]:
-        """Return the blocks that leave their sliding windows between the boundary before ``boundary`` and the one after it."""
+        """Return the blocks that slide out of their attention windows within one block boundary before or after ``boundary``."""
         edges = []
         for number in self.tailed:
             if (group := self.groups[number]).window and not group.is_state:

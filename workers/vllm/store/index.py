@@ -55,7 +55,7 @@ _MAX_LOCAL_TAILS = 4
 # A conversation's last turn stored its window or state near the end of the stored prefix, so this many boundaries are probed
 # there first.
 _NUM_NEAR_BOUNDARIES = 16
-# These part numbers are for blocks that earlier releases stored under keys which omit a drafter's lookahead tokens.
+# The IDs of the lookups for blocks that earlier releases stored, under keys which omit a drafter's lookahead tokens.
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -191,7 +191,7 @@ class _Calls:
             await self._grpc.close()
         if self._framed is not None:
             self._framed.transport.abort()
-            await asyncio.sleep(0)  # The socket closes in the event loop's next iteration.
+            await asyncio.sleep(0)  # Yield once, because the aborted socket closes only in the event loop's next iteration.
 
     async def _connect(self) -> FramedChannel:
         async with self._connecting:
@@ -303,7 +303,7 @@ class _Index:
         change the output.
         """
         chains = self._chains
-        # Object storage keeps runs of blocks, which can be found only by their first block.
+        # Round the start down to a whole object, because object storage finds a run of blocks only from its first block.
         first = answer.hit * chains.blocks_per_unit // RUN_BLOCKS * RUN_BLOCKS
         part = self._add_part(prompt, _EARLIER_CHAIN, chains.derive_chain_keys(units)[first:])
         slots = await self._calls.call(api.LEASE, control.Lease(part.owner, part.keys, prompt.find.inputs.namespace))

@@ -124,7 +124,7 @@ class StorePlanner:
         return request in self._requests
 
     def get_inputs(self, request: RequestId) -> Inputs | None:
-        """Return what a request was looked up with, if it uses the store."""
+        """Return the inputs from which a request's store keys were derived, or None if it does not use the store."""
         prompt = self._requests.get(request)
         return None if prompt is None else prompt.find.inputs
 
@@ -137,7 +137,7 @@ class StorePlanner:
         return 0 if prompt is None else self._chains.count_units(len(prompt.find.inputs.token_ids))
 
     def get_hit(self, request: RequestId) -> int | None:
-        """Return the boundary up to which a request can be read, or None while its lookup is pending."""
+        """Return the block boundary up to which the store has a request's KV, or None while its lookup is pending."""
         prompt = self._requests.get(request)
         return 0 if prompt is None else prompt.hit
 
@@ -194,7 +194,8 @@ class StorePlanner:
         blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
-            if (block := self._blocks.get(tables[group], position)) is None:  # The block has left its sliding window.
+            # Stop at a block that vLLM has freed because it left its sliding window.
+            if (block := self._blocks.get(tables[group], position)) is None:
                 break
             blocks.append(block)
         self._blocks.hold(blocks)

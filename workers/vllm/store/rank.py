@@ -262,7 +262,7 @@ class RankStore(Session):
         return replace(worker, pool_order=self.share.pool_order)
 
     def _start(self, copy: Copy, part: slice, after: DeviceEvent, *, to_engine: bool) -> Future[None] | None:
-        """Start copying a part of the slots in this rank's pool, or return None if the pool no longer holds them."""
+        """Start copying some of a read's or write's blocks, or return None if the store no longer reserves their slots."""
         with self._copying:
             slots = copy.slots.get(self.access.pool) if self.access and self._engine else None
             if slots is None:
@@ -274,7 +274,7 @@ class RankStore(Session):
         return started
 
     def _has_succeeded(self, copy: Copy, done: Future[None]) -> bool:
-        """Return whether a copy succeeded while the pool held its slots."""
+        """Return whether a copy succeeded, and the store pool kept its slots reserved until it ended."""
         if done.cancelled():
             return False
         if (error := done.exception()) is not None:

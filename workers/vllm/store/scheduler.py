@@ -218,7 +218,7 @@ class StoreScheduler:
     def build_plan(self, step: Step, requests: Mapping[RequestId, Request]) -> StorePlan:
         """Return the ranks' store reads and writes for a step whose blocks have been allocated."""
         planner = self._planner
-        if not self._latest:  # No rank has ever had a pool.
+        if not self._latest:  # There is no store work if no rank has ever attached to a store pool.
             return EMPTY_STORE_PLAN
         if planner.pools:
             for name, num_tokens in step.num_scheduled_tokens.items():

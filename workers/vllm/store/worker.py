@@ -20,7 +20,7 @@ _IDLE_STEP_SECONDS = 0.005
 
 
 def refuse_copies(plan: StorePlan) -> StorePlan:
-    """Return a plan whose copies fail, for a step that was planned for other weights."""
+    """Return a store plan whose reads and writes all fail, because the weights have changed since it was made."""
     reads, writes = (tuple(replace(copy, slots={}) for copy in copies) for copies in (plan.reads, plan.writes))
     return replace(plan, reads=reads, writes=writes)
 
