@@ -57,7 +57,8 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
                 errors.append(error)
 
     def run(index: int) -> None:
-        with suppress(OSError):  # The sidecar's raised priority is for its event loop, which must go on answering probes.
+        # These threads do not keep the sidecar's raised priority, so that its event loop can still answer health probes.
+        with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
         if node := places[index]:
             prefer_node(node)

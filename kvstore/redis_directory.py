@@ -125,7 +125,7 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # A tag that was in use before the latest refresh and has no owner now will never get one.
+        # An inventory ID that was in use before the latest refresh, and has no node now, is orphaned and can be cleaned up.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():

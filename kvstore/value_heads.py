@@ -50,7 +50,7 @@ _MARKER_END = 8 + MARKER_BYTES
 
 
 class Header(NamedTuple):
-    """The start of a head block. ``nbytes`` is the size of the value."""
+    """The header at the start of a value's first block. ``nbytes`` is the size of the value."""
 
     nbytes: int
     nonce: bytes
@@ -90,7 +90,7 @@ class Version(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListValues:
-    """Requests the page of heads with ``marker`` that follows the key ``after``."""
+    """Requests one page of a tenant's value keys: those with ``marker`` that follow the key ``after``."""
 
     marker: bytes
     after: bytes = b""
@@ -98,7 +98,7 @@ class ListValues:
 
 @dataclass(frozen=True, slots=True)
 class ListedValues:
-    """One page of heads. ListValuesResponse in daemon.proto documents the fields."""
+    """One page of value keys. ListValuesResponse in daemon.proto documents the fields."""
 
     heads: tuple[BlockKey, ...] = ()
     may_have_peers: bool = False
@@ -113,13 +113,13 @@ def get_marker(key: BlockKey) -> bytes:
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:
-    """Return whether a block of a pool begins like a head. Only clients store values, and their blocks are contiguous."""
+    """Return whether a pool's block starts with a value's header. Only clients store values, in contiguous blocks."""
     start = block * layout.block_bytes
     return layout.order == CROSS_LAYER and arena[start : start + len(HEAD_MAGIC)].tobytes() == HEAD_MAGIC
 
 
 def read_version(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Version | None:
-    """Return the version in a block of a pool, or None if it is not a head."""
+    """Return the version of the value that starts in a pool's block, or None if no value starts there."""
     block_bytes = layout.block_bytes
     if block_bytes < HEADER_BYTES or layout.order != CROSS_LAYER:
         return None
@@ -132,7 +132,7 @@ def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, st
 
 
 def read_header(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Header | None:
-    """Return the header in a block of a pool, or None if it is not a head."""
+    """Return the header of the value that starts in a pool's block, or None if no value starts there."""
     if layout.block_bytes < HEADER_BYTES or not is_head(arena, layout, block):
         return None
     return Header.parse(arena[block * layout.block_bytes :][:HEADER_BYTES].tobytes())

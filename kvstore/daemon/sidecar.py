@@ -292,7 +292,7 @@ class Sidecar:
     ) -> _Pool:
         if name not in self._pools:
             pool = await self._create_pool(kind, name, replace(config, node=f"{config.node}.{name}"), disk_dirs, nodes)
-            if not self._tasks:  # Shutdown began during the allocation.
+            if not self._tasks:  # The sidecar began to shut down while the pool's memory was being allocated.
                 raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
             self._spawn(*pool.loops)
             if not _holds_weights(name):

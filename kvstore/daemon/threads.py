@@ -44,7 +44,7 @@ class OwnThreads(Executor):
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         done: Future[R] = Future()
-        done.set_running_or_notify_cancel()  # Running work cannot be cancelled.
+        done.set_running_or_notify_cancel()  # Mark the future as running at once, so that it cannot be cancelled.
         self._working.add(done)
         done.add_done_callback(self._working.discard)
 

@@ -17,7 +17,8 @@ from kvferry.types import BlockId, NodeAddress
 
 # Handling this many keys takes about 1.5 ms. A step does so for the pool's journal, the disk's journal and the scan.
 _KEYS_PER_STEP = 512
-_ROTATED_KEYS = _KEYS_PER_STEP // 2  # The check for missed removals takes this many from each of the inventory's two sets.
+# Each step of the check for missed evictions examines this many reported keys, and as many unreported ones.
+_ROTATED_KEYS = _KEYS_PER_STEP // 2
 
 
 class Pool(Protocol):
@@ -62,7 +63,7 @@ class Contents:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the inventory's keys are being checked. Send no report meanwhile, or some could escape the check."""
+        """Whether the inventory is being checked for missed evictions. A report meanwhile could let keys escape the check."""
         return self._num_doubtful > 0
 
     def step(self) -> None:

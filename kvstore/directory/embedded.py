@@ -79,7 +79,8 @@ class EmbeddedDirectory:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         self._forget_expired()
-        self._placements.give_back()  # Routers keep polling, so memory is reclaimed even after the last node has left.
+        # Free departed nodes' block entries here too, because routers keep listing nodes even after the last one has left.
+        self._placements.give_back()
         nodes = [entry.node for entry in self._entries.values()]
         return tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
 

@@ -54,11 +54,14 @@ class Inventory:
         if is_stored != (key in self._reported):
             (self._unreported if is_stored else self._removed).put(key)
         elif is_stored:
-            # Add the key again: if its block has reached the disk since, the set can store it more compactly.
+            # Add a reported key again, because it takes less memory if its block has reached the disk in the meantime.
             self._reported.add(key)
 
     def rotate(self, max_keys: int) -> list[BlockKey]:
-        """Return the oldest unreported keys and the oldest reported ones that are not on disk, and make them the newest."""
+        """Return the next keys to check for missed evictions, and move them to the back of their queues.
+
+        They are the oldest unreported keys, and the oldest reported ones that are not on disk.
+        """
         found = []
         for keys in (self._unreported, self._reported.unmarked):
             oldest = keys.list_oldest(max_keys)

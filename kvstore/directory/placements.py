@@ -78,12 +78,12 @@ def key_bits(key: BlockKey) -> int:
 
 
 def split(tags: bytes) -> frozenset[bytes]:
-    """Split concatenated inventory tags into a set."""
+    """Split the concatenated IDs (tags) of nodes' block inventories into a set."""
     return frozenset(_TAG.findall(tags))
 
 
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
-    """Return the length of the prefix that each inventory holds, given the set of inventory tags for each key of a chain."""
+    """Return how many leading blocks of a prefix each node has, given the IDs of the inventories that contain each block."""
     found: dict[bytes, int] = {}
     remaining: frozenset[bytes] | None = None
     count = 0
@@ -173,7 +173,7 @@ class Placements:
             self._invalidated.append(inventory)
 
     def give_back(self) -> None:
-        """Reclaim one batch of placements from invalidated inventories."""
+        """Free one batch of the index entries that belong to invalidated inventories, such as those of departed nodes."""
         for _ in range(_RECLAIM_BATCH):
             while self._invalidated and not self._invalidated[-1].keys:
                 self._invalidated.pop()

@@ -118,7 +118,8 @@ class RedisLink:
             raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
         if not streams:
             return []
-        return list(streams[key.encode()][0] if isinstance(streams, dict) else streams[0][1])  # RESP3 returns a map.
+        # With the RESP3 protocol, Redis returns the streams as a map instead of a list.
+        return list(streams[key.encode()][0] if isinstance(streams, dict) else streams[0][1])
 
     async def _run(self, scripts: Sequence[Script], *, may_retry: bool) -> list[Any]:
         async with self._use_client() as client:
@@ -244,7 +245,7 @@ def _create_client(url: RedisUrl, files: dict[str, str | bytes], call_seconds: f
         connection_class = redis.asyncio.SSLConnection if url.tls else redis.asyncio.Connection
         options |= {"connection_class": connection_class, "host": url.hosts[0][0], "port": url.hosts[0][1]}
     pool = redis.asyncio.ConnectionPool(**options)
-    pool.connection_class(**pool.connection_kwargs)  # Validates the options without connecting.
+    pool.connection_class(**pool.connection_kwargs)  # This call only validates the URL's options, and does not connect.
     client = redis.asyncio.Redis.from_pool(pool)
     return client, client.aclose
 
@@ -259,7 +260,8 @@ def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any,
 
     async def close() -> None:
         await cluster.aclose()
-        for nodes in ("nodes_cache", "startup_nodes"):  # aclose() does nothing after a failure to fetch the slot map.
+        # Close the nodes' connections explicitly, because redis-py's aclose() does nothing after it failed to fetch the slot map.
+        for nodes in ("nodes_cache", "startup_nodes"):
             await cluster.nodes_manager.aclose(nodes)
 
     return cluster, close
@@ -274,7 +276,7 @@ def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any
     sentinel = _Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
     primary = sentinel.master_for(url.path)
     pool = primary.connection_pool
-    pool.connection_class(**pool.connection_kwargs)  # Validates the options without connecting.
+    pool.connection_class(**pool.connection_kwargs)  # This call only validates the URL's options, and does not connect.
 
     async def close() -> None:
         for client in (primary, *sentinel.sentinels):

@@ -171,7 +171,7 @@ class NodeMirror:
         self._last_error: KvferryError | None = None
 
     async def list_nodes(self) -> tuple[NodeInfo, ...]:
-        """Return the live nodes in order. A listing or a node that has not changed is the same object as before. O(changes)."""
+        """Return the live nodes, sorted. Unchanged nodes and listings are returned as the same objects as before. O(changes)."""
         earlier_error = self._last_error
         async with self._lock:
             # A caller that waited behind a failed update gets the same error. Otherwise the callers' timeouts would add up.

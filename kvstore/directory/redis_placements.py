@@ -31,7 +31,7 @@ _SHARDS = 256
 _BLOCKS_PER_CLEANUP = 512
 # Redis serves no other client during a script. Cleaning this many buckets takes 1 ms at 16 blocks each.
 _BUCKETS_PER_CLEANUP = 128
-# Interval between scans for orphaned tags. The first node that reports after the interval does the scan.
+# The interval between scans for block entries whose node has left. The first node that reports after it does the scan.
 _CLEANING_MS = 5_000
 
 # ARGV[4] concatenates the keys: removed blocks first, then stored blocks. After KEYS[4], each has its bucket and its shard.
@@ -233,7 +233,10 @@ async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> N
 
 
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Yield scripts that search a whole partition for the orphaned tags ``void``. Run them singly to keep Redis responsive."""
+    """Yield the scripts that search a partition for entries of the orphaned inventories ``void``.
+
+    Run them one at a time, to keep Redis responsive.
+    """
     names = [b"%b:%d" % (_HASH_TAGS[partition], bucket) for bucket in range(_BUCKETS)]
     for start in range(0, _BUCKETS, _BUCKETS_PER_CLEANUP):
         yield Script(_CLEAN, names[start : start + _BUCKETS_PER_CLEANUP], tuple(void))

@@ -43,7 +43,7 @@ class Backlog:
         return len(self._urgent) + max(0, len(self._waiting) - self._spared)
 
     def hurry(self, blocks: Iterable[Stored]) -> None:
-        """Queue blocks of the pool before all others, and do not hold them back."""
+        """Move blocks to the front of the disk's write queue, and exempt them from the delay of write-back caching."""
         for block in blocks:
             self._waiting.pop(block.key)
             self._urgent[block.key] = self._offered.pop(block.key, block)

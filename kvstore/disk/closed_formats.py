@@ -27,7 +27,7 @@ from kvferry.layout import Layout
 T = TypeVar("T")
 
 UNKNOWN_WEIGHTS = "unknown"
-"""Stands for the digest of a fingerprint that did not fit into its header."""
+"""The placeholder for a disk format's model digest, if its fingerprint was too long for the file's header."""
 
 
 @dataclass
@@ -84,7 +84,9 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
 
 
 def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int) -> None:
-    """Set the timestamp ``stamp`` on records that look erased, although an erase had removed all such records at ``swept_at``.
+    """Give the timestamp ``stamp`` to disk records that only look erased, because they were written after the erase's sweep.
+
+    That sweep, at ``swept_at``, had removed all records that the erase covers.
 
     An earlier release has written them since, after a downgrade. It numbers its records instead of stamping them.
     """
@@ -108,7 +110,8 @@ def _redate_format(path: Path, fields: Mapping[str, object], cutoffs: Cutoffs, s
     if not is_below.any():
         return
     rows = rows[is_below]
-    _, ranks = np.unique(rows[:, TURN], return_inverse=True)  # Of two records with one key, the later one must stay later.
+    # The new timestamps must keep the records' order, so that the newer of two records with one key still wins.
+    _, ranks = np.unique(rows[:, TURN], return_inverse=True)
     rows[:, TURN] = stamp + ranks
     _write_records(path, slots[is_below], np.column_stack((rows, compute_seals(rows))).tobytes())
 

@@ -100,7 +100,8 @@ class FormatSpace:
             log.info("removing an inactive format from the disk tier: %s", logs.shown(folder=other.path))
         for name in _FILES:
             with contextlib.suppress(FileNotFoundError):
-                os.truncate(other.path / name, 0)  # Frees the space even if a reader has the file open.
+                # Truncate the file before deleting it, which frees its space even if a reader has it open.
+                os.truncate(other.path / name, 0)
                 (other.path / name).unlink()
         if other.path != self._directory:
             with contextlib.suppress(OSError):  # The directory stays if it has files that the disk tier did not write.

@@ -171,7 +171,7 @@ class DiskIndex:
         return self._victims.get_ranks(slots)
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return those of the used ``slots`` that hold the first of a key's several children."""
+        """Return one of ``slots`` for each point at which prefixes branch: that of the first of a block's several children."""
         return self._children.select_forks(slots[has_parent(self.slots.rows[slots])])
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[Record, ...]:
@@ -190,7 +190,7 @@ class DiskIndex:
         return slot != NONE
 
     def release(self, key: BlockKey, class_: int) -> None:
-        """Record that memory has evicted a block, to which the pool's policy gave this class."""
+        """Record that a block was evicted from memory, with the reuse class that the pool's eviction policy gave it."""
         self._victims.release(key, self._find(key), class_)
 
     def keep(self, key: BlockKey, level: Keep) -> None:
@@ -327,7 +327,7 @@ class DiskIndex:
 
 
 class _Counts(Mapping[BlockKey, int]):
-    """The number of children, or of tails, of each key that has any. Iterating visits all slots."""
+    """A view of how many children, or window and state blocks, follow each key on disk. Iterating visits all slots."""
 
     def __init__(self, table: RecordTable, children: Children, *, tails_only: bool) -> None:
         self._table = table

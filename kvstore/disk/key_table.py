@@ -61,7 +61,7 @@ class KeyTable:
         cells[gap] = 0
 
     def insert_all(self, slots: Slots) -> tuple[Slots, Slots]:
-        """Insert one slot for each new key. Return the other slots, and the positions at which their keys are."""
+        """Insert one slot for each key that is not in the table. Return the duplicate slots and their keys' table positions."""
         low = self._low[slots]
         high = self._high[slots]
         positions = self._hash(low, high)
@@ -103,7 +103,7 @@ class KeyTable:
         return np.subtract(self._array[positions], 1, dtype=np.int64)
 
     def replace_at(self, positions: Slots, slots: Slots) -> None:
-        """Replace entries by slots that have the same keys."""
+        """Point existing table entries at other disk slots that hold the same keys."""
         self._array[positions] = slots + 1
 
     def list_slots(self) -> Slots:
@@ -121,7 +121,7 @@ class KeyTable:
         return position, cell - 1
 
     def _hash(self, low: Rows, high: Rows) -> Slots:
-        """Return the positions at which :meth:`_probe` starts."""
+        """Return the hash table position at which the search for each key starts."""
         size, low_factor, high_factor = map(np.uint64, (self._size, self._factor, (self._factor << 64) % self._size))
         return ((low % size * low_factor + high % size * high_factor) % size).astype(np.int64)
 

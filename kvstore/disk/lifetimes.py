@@ -19,13 +19,14 @@ __all__ = ["Lifetimes"]
 # reused together.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
-# The reuse model learns from the keys of this many turnovers of the disk, within the bounds below.
+# The reuse model learns from this many disks' worth of recent keys, within fixed bounds.
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
 _FITS_PER_DISK = 8  # The model is refitted this many times while one disk's worth of blocks leaves memory.
 _MIN_FIT_INTERVAL = 128  # The minimum number of sampled keys between two fits.
-_MODEL_SECONDS_PER_DISK = 64.0  # The reuse model works in seconds. This many pass on its clock for one index use per disk slot.
+# The disk counts time in block uses, but the reuse model expects seconds. One use per disk slot equals this many seconds.
+_MODEL_SECONDS_PER_DISK = 64.0
 _MAX_USES_PER_SLOT = 32
 # Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs where the
 # classes hardly differ.
@@ -33,7 +34,7 @@ _SHRINKAGE = 0.5
 
 
 class Lifetimes:
-    """Lifetimes for a disk with ``num_slots`` slots, of which ``num_mirrored`` hold blocks that are also in memory.
+    """Predicts how long a disk of ``num_slots`` slots should keep each block. ``num_mirrored`` of them are also in memory.
 
     Attributes:
         max_lifetime: No class has a longer one.

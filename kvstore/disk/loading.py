@@ -27,7 +27,7 @@ def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], boo
 
 
 def prepare_changes(files: StripedFiles, index: DiskIndex) -> None:
-    """Make an index that has all its records ready for writes and evictions."""
+    """Prepare a disk index for writes and evictions, once all its records have been loaded."""
     index.link()
     for slots in files.scan_allocated():
         index.add_slots(slots)

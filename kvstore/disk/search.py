@@ -16,7 +16,7 @@ __all__ = ["KeyPattern", "select_ends", "select_newest", "select_roots"]
 
 
 class KeyPattern:
-    """Selects the keys that have the bits on which ``zeros`` and ``ones`` agree. Other bits may have any value."""
+    """A bit pattern for block keys. ``zeros`` and ``ones`` are the pattern with all wildcard bits cleared and set."""
 
     def __init__(self, zeros: bytes, ones: bytes) -> None:
         self._value = np.frombuffer(zeros, np.uint64)
@@ -31,7 +31,7 @@ class KeyPattern:
 
     @classmethod
     def marked_by(cls, mark: Callable[[BlockKey], BlockKey]) -> KeyPattern:
-        """Select the keys that ``mark``, which overwrites some bytes of a key, leaves unchanged."""
+        """Return the pattern of the keys that carry a marker, given the function ``mark`` that writes it into a key."""
         return cls(mark(BlockKey(bytes(KEY_BYTES))), mark(BlockKey(b"\xff" * KEY_BYTES)))
 
     def match(self, rows: Rows, slots: Slots, column: int = KEY) -> Mask:
@@ -54,7 +54,11 @@ def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
 
 
 def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:
-    """Select the blocks at or right after which a prefix may end: leaves, first blocks of tails, and with ``shared`` forks."""
+    """Select the disk blocks that mark where a stored prefix may end.
+
+    They are the blocks without children, the first blocks of windows and states, and with ``shared`` the points where prefixes
+    branch.
+    """
     rows = index.slots.rows
     leaves = index.select_leaves(slots)
     tails = _TAILS.select(index, slots)

@@ -40,7 +40,7 @@ class SlotQueues:
         self.queues = self._queues.data
 
     def load(self, slots: Slots, ranks: Slots) -> None:
-        """Set the ranks of slots that are in no queue."""
+        """Set the eviction priorities (ranks) of disk slots that have not been added to a queue yet."""
         self._ranks[slots] = ranks
 
     def push_all(self, slots: Slots, queue: int) -> None:
@@ -96,7 +96,7 @@ class SlotQueues:
         return slots[np.flatnonzero(self._queues[slots] != NO_QUEUE)]
 
     def _mask_group(self, group: int, queue: int) -> Slots:
-        """Return the ranks of a group's slots, with _NO_RANK for those that are recent or not in ``queue``."""
+        """Return the priorities of one group of slots, with _NO_RANK for those pushed recently or not in ``queue``."""
         slots = slice(group << self._shift, (group + 1) << self._shift)
         ranks = np.where(self._queues[slots] == queue, self._ranks[slots], _NO_RANK)
         for slot in self._recent[queue]:

@@ -195,7 +195,7 @@ class StripedFiles:
             raise DirectoryError(self.directories[number], error) from error
 
     def _split(self, blocks: Sequence[tuple[int, Record]]) -> dict[int, list[tuple[int, Record]]]:
-        """Group blocks by the index of their directory, with the slot numbers of that directory."""
+        """Group blocks by the disk directory that holds them, and convert their slots to that directory's own numbering."""
         if len(self._files) == 1 and blocks:
             return {0: list(blocks)}
         groups: dict[int, list[tuple[int, Record]]] = {}
@@ -212,7 +212,7 @@ class StripedFiles:
         return number, first + offset
 
     def _join(self, number: int, slots: Slots) -> Slots:
-        """Return the overall numbers of slots in the directory with this index."""
+        """Convert one directory's own slot numbers into slot numbers of the whole disk tier."""
         if len(self._files) == 1:
             return slots
         firsts = slots // self._stripe_slots * self._stripe_slots

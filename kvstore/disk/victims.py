@@ -19,7 +19,7 @@ _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
 # This shift makes a record's nanosecond timestamp fit into a rank. Earlier releases' records have small counters instead.
 _STAMP_SHIFT = 5
-_SHARED = 1  # The queue of all tenants without a quota.
+_SHARED = 1  # The eviction queue that all tenants without a quota share.
 
 
 class Victims:
@@ -54,7 +54,7 @@ class Victims:
         self._leaves.push_all(leaves, _SHARED)
 
     def add(self, slot: int, level: int) -> None:
-        """Add a new block, which does not count as a leaf yet."""
+        """Record a new block on disk. It cannot be evicted until it is marked as having no children."""
         self._time += 1
         self._leaves.ranks[slot] = level << _LEVEL_SHIFT | self._time + self._max_lifetime
 

@@ -27,7 +27,7 @@ class Rechecks:
             self._waiting.update(dict.fromkeys(ends))
 
     def record_upload(self) -> None:
-        """Allow one more check, so that checks that find objects missing are not limited."""
+        """Allow one extra existence check after an upload, so that the rate limit does not slow the repair of missing objects."""
         self._allowance += 1
 
     def take(self, max_runs: int, now: float) -> list[BlockKey]:

@@ -21,7 +21,7 @@ ROW_WORDS = 3
 ROW_BYTES = 8 * ROW_WORDS
 FROM_PEER = 0
 FROM_EARLIER_RUN = 1
-"""A change's origin is a peer, an earlier run of this sidecar or, with a higher number, one of this sidecar's pools."""
+"""Where a logged put or delete came from: a peer, this sidecar before a restart, or (higher numbers) one of its pools."""
 
 _ORIGIN = 3
 _PREVIOUS = 4
@@ -84,7 +84,7 @@ class ChangeLog:
             setattr(self, name, max(getattr(self, name), stamp))
 
     def find(self, head: BlockKey) -> int:
-        """Return the stamp of a value's latest change, or 0."""
+        """Return the timestamp of a value's latest put or delete, or 0."""
         low, high = _KEY.unpack(head)
         position = self._buckets[low % self.capacity]
         while position and position >= self.end - self.capacity:
@@ -117,7 +117,7 @@ class ChangeLog:
             self.own_end = self.end
 
     def merge(self, rows: Rows, origin: int) -> None:
-        """Add those of ``rows`` that are later than what the log has for their values."""
+        """Add the puts or deletes in ``rows`` that are newer than the log's entries for the same values."""
         for first in range(0, len(rows), self.capacity):
             batch = _keep_latest(rows[first : first + self.capacity])
             news = batch[batch[:, STAMP] > self._find_all(batch)]

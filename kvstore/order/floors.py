@@ -1,4 +1,4 @@
-"""Floors, which record erases: whatever was stored in a floor's scope before its stamp is dead. Pure."""
+"""Records erases. A *floor* has a scope and a timestamp, and data stored in that scope before then counts as erased. Pure."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Scope:
 
 @dataclass(frozen=True)
 class Floor:
-    """The record of an erase: what was stored in ``scope`` before ``stamp`` is dead.
+    """The record of an erase: data that was stored in ``scope`` before the timestamp ``stamp`` must not be served.
 
     ``kept`` packs the keys of the values that it spares, each with the timestamp of the last erase that did cover that value.
     """
@@ -48,7 +48,7 @@ class Floor:
         return dict(KEPT.iter_unpack(self.kept))
 
     def get_stamp(self, head: BlockKey) -> int:
-        """Return the stamp below which a value in the scope is dead."""
+        """Return the timestamp before which a value in this erase's scope counts as erased."""
         return self.kept_heads.get(head, self.stamp)
 
     def merge(self, other: Floor) -> Floor:
@@ -59,7 +59,7 @@ class Floor:
 
 
 class Floors:
-    """The latest floor of each scope. Other threads may read it.
+    """The latest erase record of each scope, such as a tenant or a model. Other threads may read it.
 
     Each has a *cutoff*, which is at least its stamp: the copies that this sidecar made before then are dead. It is later if the
     sidecar heard of the floor late, and may have copied dead blocks between its tiers in the meantime.
@@ -88,7 +88,10 @@ class Floors:
         return self._cutoffs.get(scope, 0)
 
     def add(self, floor: Floor, cutoff: int = 0) -> bool:
-        """Merge a floor, and return whether that changed anything. ``cutoff`` counts only if the floor is the scope's latest."""
+        """Merge an erase record, and return whether that changed anything.
+
+        If it is the scope's latest erase, this sidecar's own copies from before the timestamp ``cutoff`` count as erased.
+        """
         scope = floor.scope
         known = self._floors.get(scope)
         merged = floor if known in (None, floor) else floor.merge(self._floors[scope])
@@ -105,7 +108,7 @@ class Floors:
         return True
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
-        """Return the floors that cover a block. ``root`` is its key if it has no parent, and so may be the head of a value."""
+        """Return the erase records that cover a block. ``root`` is its key if it has no parent, and so may start a value."""
         found: list[Floor] = []
         if self._by_owner:
             owners = (("", None), ("", tenant), (weights, None), (weights, tenant))
@@ -115,14 +118,14 @@ class Floors:
         return found
 
     def find_stamp(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
-        """Return the stamp below which a block is dead, whichever sidecar stamped it, or 0."""
+        """Return the timestamp before which any sidecar's copy of a block counts as erased, or 0."""
         stamp = 0
         for floor in self.select(weights, tenant, root):
             stamp = max(stamp, floor.get_stamp(root) if root else floor.stamp)
         return stamp
 
     def find_cutoff(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
-        """Return the stamp before which this sidecar's own copy of a block is dead, or 0."""
+        """Return the timestamp before which this sidecar's own copy of a block counts as erased, or 0."""
         cutoff = 0
         for floor in self.select(weights, tenant, root):
             is_kept = root in floor.kept_heads

@@ -76,7 +76,9 @@ class FollowedLogs:
 
 @dataclass(slots=True)
 class PutLease:
-    """Lets a sidecar acknowledge puts before a disk has their records. After a crash, its end bounds the stamps of the lost ones.
+    """A period in which a sidecar may acknowledge puts before their records are on disk.
+
+    After a crash, any lost put is known to be older than the period's end.
 
     Attributes:
         end: The stamp at which the latest lease ends.
@@ -97,7 +99,7 @@ class PutLease:
         return self.end > self.closed
 
     def admit(self, stamp: int) -> bool:
-        """Note a put, and return whether it may be acknowledged at once."""
+        """Record that a put has arrived, and return whether it may be acknowledged before its record is on disk."""
         self.last_put = stamp
         return self.saved > max(stamp, self.closed) or self.is_stuck
 

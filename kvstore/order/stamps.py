@@ -7,7 +7,7 @@ from kvferry.clock import Clock
 SECOND = 10**9
 # Every real timestamp is above this, and the sequence numbers in earlier releases' disk records are below it.
 MIN_STAMP = 1 << 50
-UNKNOWN_STAMP = 1  # Marks a copy of a value that an earlier release has stored on a peer.
+UNKNOWN_STAMP = 1  # The timestamp of a value whose age is unknown, because an earlier release stored it on a peer.
 MAX_STAMP = 7 << 60  # The highest valid timestamp, in the year 2225. It leaves the clock room to run within 63 bits.
 
 

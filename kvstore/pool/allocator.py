@@ -48,7 +48,8 @@ __all__ = ["BlockPool"]
 # Each eviction frees this extra fraction of the pool, so that isolated free blocks can merge into runs. In a long-running full
 # pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
 _EXTRA_EVICTION_FRACTION = 1 / 256
-_MAX_EXTRA_EVICTIONS = 1024  # This bounds the time of one allocation in a large pool.
+# The limit on blocks that an allocation evicts beyond its need, which bounds its time in a large pool.
+_MAX_EXTRA_EVICTIONS = 1024
 
 # New blocks are protected from eviction, so that the disk or bucket can copy them, until this fraction of the pool has been
 # evicted after them. Blocks that write-back caching delays are added to that.
@@ -128,7 +129,7 @@ class BlockPool:
 
     @property
     def slots(self) -> Sequence[Block]:
-        """A read-only view of all blocks by ID. It is live, except that only the next access shows new claims."""
+        """A live, read-only view of all blocks by ID. Blocks held through :meth:`claim` appear only on the next access."""
         self._record_claims()
         return self._table.slots
 
@@ -223,7 +224,7 @@ class BlockPool:
         return Acquired(tuple(hold.blocks), len(prefix))
 
     def join(self, owner: OwnerId, first: OwnerId, now: float) -> None:
-        """Give a new owner the blocks of ``first`` too, so that it can write a part of those that are not sealed.
+        """Let a new owner share the blocks that the owner ``first`` holds, so that both can write parts of them.
 
         Raises:
             ProtocolError: The owner already holds blocks, or ``first`` holds none.
@@ -285,7 +286,7 @@ class BlockPool:
         return self._table.count_prefix(tuple(keys))
 
     def join_keys(self, keys: Sequence[BlockKey]) -> bytes:
-        """Concatenate 16-byte block keys. For the keys of the latest lookup, the native core needs only one copy."""
+        """Concatenate 16-byte block keys. This is fastest for the latest lookup's keys, which the native core still has."""
         return self._table.join_keys(tuple(keys))
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
@@ -450,7 +451,7 @@ class BlockPool:
         return self._table.evict(keys, why)
 
     def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
-        """Remove those of ``keys`` and their descendants that only the quarantined ``owners`` hold, and return the count.
+        """Remove ``keys`` and their descendants from the cache if only the quarantined ``owners`` hold them. Return the count.
 
         The blocks stay in quarantine, but lookups no longer find them. Hard-pinned blocks are skipped.
         """
@@ -541,7 +542,7 @@ class BlockPool:
         return self._table.find_prefix(chain) or []
 
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
-        """Return the length of the owner's hold if that is a lease on the start of ``blocks``, and otherwise 0."""
+        """Return how many leading ``blocks`` the owner has already leased, or 0 if it holds anything else."""
         hold = self._holds.get(owner, _NO_HOLD)
         leading = blocks if len(blocks) == hold.shared else blocks[: hold.shared]
         return hold.shared if hold.state is HoldState.TIMED and hold.blocks == leading else 0

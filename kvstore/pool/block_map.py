@@ -150,7 +150,7 @@ def merge_slots(slots: Iterable[int]) -> list[range]:
 def _find_dominant_tenants(
     namespaces: Sequence[Namespace | None], cells: npt.NDArray[np.intp], is_used: npt.NDArray[np.bool_]
 ) -> tuple[tuple[str, ...], bytes]:
-    """Return the tenants that dominate a cell, and each cell's index into them."""
+    """Return the tenants that own the most slots in some cell of the block map, and each cell's index into that list."""
     tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None and not _PROBE_NAMESPACE.fullmatch(each)}
     names = sorted(set(tenant_of.values()))[:_UNKNOWN]
     index_of = {name: index for index, name in enumerate(names)}

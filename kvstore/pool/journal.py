@@ -78,7 +78,7 @@ class Journal:
         self.extend((key,), (why,))
 
     def extend(self, keys: Sequence[BlockKey], details: Iterable[BlockKey | Removal | None]) -> None:
-        """Append one event per key. Its detail is the parent of a stored block, or the cause of a removal."""
+        """Append one journal event per key, with the parent key of a stored block or the cause of an eviction."""
         self._keys += keys
         self._details += details
         self._position += len(keys)
@@ -91,12 +91,12 @@ class Journal:
         return Changes(position + len(events), tuple(events))
 
     def read(self, position: int, max_events: int = sys.maxsize) -> Iterator[tuple[BlockKey, BlockKey | Removal | None]] | None:
-        """Like :meth:`since`, but return the key and detail of each event, which is cheaper."""
+        """Return the events from ``position`` on as pairs of a key and its parent or eviction cause, which is cheaper."""
         columns = self.read_columns(position, max_events)
         return None if columns is None else zip(*columns, strict=True)
 
     def read_columns(self, position: int, max_events: int) -> tuple[list[BlockKey], list[BlockKey | Removal | None]] | None:
-        """Like :meth:`read`, but return a list of the keys and one of the details."""
+        """Return the events from ``position`` on as two lists: the keys, and their parents or eviction causes."""
         missing = self._position - position
         if not 0 <= missing <= len(self._keys):
             return None

@@ -83,7 +83,7 @@ class KeyLinks:
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
 
     def _link_ranks(self, keys: Sequence[BlockKey], rows: Sequence[bytes]) -> None:
-        """Add links, and check two old ones for each new one, which bounds the table to twice the stored blocks."""
+        """Record blocks' keys on the other ranks. Two old entries are checked for expiry per new one, to bound the table."""
         if rows and not self._rank_keys:
             self._rank_keys = create_key_map(len(rows[0]))
         table = self._rank_keys

@@ -38,7 +38,7 @@ class KeyMap:
         self._values[key] = value
 
     def append_all(self, keys: Sequence[BlockKey], values: Sequence[bytes]) -> None:
-        """Set the values of ``keys``, as far as both reach, and make them the newest."""
+        """Set each of ``keys`` to its value and make it the newest entry. Surplus keys or values are ignored."""
         for key, value in zip(keys, values, strict=False):
             self._values[key] = value
             self._values.move_to_end(key)

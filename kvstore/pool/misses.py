@@ -54,7 +54,7 @@ class Misses:
         self.apply({event.key: event.why if isinstance(event, Removed) else None for event in changes.events}, now)
 
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
-        """Like :meth:`follow`, given the detail of each key's latest journal event."""
+        """Update the miss causes from the latest journal event of each key, given as its parent key or its eviction cause."""
         for key in filter(self._causes.__contains__, latest):
             self._causes.pop(key)
         for why, detail in _EVICTION_DETAILS.items():

@@ -18,7 +18,7 @@ from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
 
 
 class ObjectTable(BlockTable):
-    """A table that takes about 1 KB per block."""
+    """A block table that keeps a Python object for each block, at about 1 KB each."""
 
     def __init__(self, num_blocks: int, policy: Policy) -> None:
         self.slots = [Block(BlockId(block)) for block in range(num_blocks)]
@@ -220,7 +220,7 @@ class ObjectTable(BlockTable):
         return cached
 
     def _free_unsealed(self, hold: Hold) -> None:
-        """Free a hold without keys. Such blocks cannot be shared, so they all have the same state."""
+        """Free an owner's blocks if none of them has a key. Such blocks cannot be shared, so all have the same state."""
         entries = self.slots
         free = BlockState.FREE
         if hold.blocks:

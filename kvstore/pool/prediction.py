@@ -32,7 +32,7 @@ _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
 
 class HitPredictor:
-    """Follows a pool of ``num_blocks`` blocks that evicts by ``policy``. Its memory does not depend on the pool's size.
+    """Simulates a pool of ``num_blocks`` blocks with ``policy`` at other sizes, on a bounded sample of its keys.
 
     Attributes:
         half_life_seconds: The time after which a lookup has half of its weight.
@@ -50,7 +50,7 @@ class HitPredictor:
         self._keys: dict[int, BlockKey] = {}
         self._num_used_rows = 0
         self._free_rows: list[int] = []
-        # A key's level is the index of the smallest miniature that has it. All larger ones have it too.
+        # For each sampled key, the index of the smallest simulated pool that has it. All larger ones have it too.
         self._levels = np.full(num_rows + 1, _ABSENT, np.int8)  # The last row stands for unknown keys.
         self._classes = np.zeros(num_rows, np.intp)
         self._times = np.zeros(num_rows)
@@ -63,13 +63,13 @@ class HitPredictor:
         self._num_found_by_level = np.zeros(_ABSENT + 1)
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
-        """Follow blocks that the policy has just received. ``num_protected`` other blocks are pinned or retained."""
+        """Add newly evictable blocks to the simulated pools. ``num_protected`` other blocks are pinned or retained."""
         if sampled := self._select_blocks(blocks):
             classes, times = self._policy.describe(sampled)
             self.add_sampled(list(zip(map(_get_key, sampled), classes, times, strict=True)), num_protected)
 
     def add_sampled(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
-        """Like :meth:`add`, given the key, class and time of each sampled block."""
+        """Add blocks to the simulated pools, given the key, reuse class and release time of each sampled block."""
         keys, classes, times = zip(*sampled[-self._size :], strict=True)
         rows = np.array(list(map(self._find_row, keys)))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
@@ -90,12 +90,12 @@ class HitPredictor:
         self.count_sampled(self.select_sampled(keys, found), len(keys), num_found, now)
 
     def select_sampled(self, keys: Sequence[BlockKey], found: Sequence[Block]) -> list[BlockKey]:
-        """Return the sampled keys of a chain that starts with the blocks ``found``."""
+        """Return the keys of a prefix that are in the simulation's sample. ``found`` are its leading stored blocks."""
         sampled = list(map(_get_key, self._select_blocks(found)))
         return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
 
     def count_sampled(self, sampled: Sequence[BlockKey], num_asked: int, num_found: int, now: float) -> None:
-        """Like :meth:`count_lookup`, given only the sampled keys."""
+        """Record a lookup in the simulated pools, given only those of its keys that are in the sample."""
         weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
         self._counted_at = now
         self._num_asked = weight * self._num_asked + num_asked
@@ -114,7 +114,7 @@ class HitPredictor:
         return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
 
     def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
-        """Return the stored blocks whose keys are sampled. The other keys are hashed only once."""
+        """Return the blocks whose keys are in the simulation's sample. The others are marked, so they are not hashed again."""
         candidates = [block for block in blocks if block.may_be_sampled]
         max_hash = self.max_hash
         for block in candidates:
@@ -122,7 +122,7 @@ class HitPredictor:
         return [block for block in candidates if block.may_be_sampled]
 
     def _find_row(self, key: BlockKey) -> int:
-        """Return the row of a key, which gets an empty one if it is new."""
+        """Return a sampled key's row in the simulation's arrays, and allocate one if the key is new."""
         if (row := self._row_of.get(key)) is None:
             row = self._row_of[key] = self._free_rows.pop() if self._free_rows else self._num_used_rows
             self._keys[row] = key
@@ -130,7 +130,10 @@ class HitPredictor:
         return row
 
     def _evict(self, num_latest: int, num_protected: float) -> None:
-        """Shrink each miniature to its size. The ``num_latest`` keys go last, since a pool makes room before it stores."""
+        """Evict from each simulated pool until it fits its size.
+
+        The ``num_latest`` keys go last, because a real pool makes room before it stores.
+        """
         self._num_pending = 0
         rows = np.flatnonzero(self._levels < _ABSENT)
         ages = self._num_released - self._sequence[rows]

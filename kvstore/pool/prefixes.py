@@ -34,7 +34,10 @@ class _Segment(NamedTuple):
 
 
 class Prefixes:
-    """Looks up chains in ``stored``, the blocks of a pool of ``num_blocks``. A block belongs to at most one segment."""
+    """Finds stored prefixes among the blocks ``stored``, and caches runs of keys (segments) to match them in bulk.
+
+    The pool has ``num_blocks`` blocks, and each belongs to at most one segment.
+    """
 
     def __init__(self, stored: Mapping[BlockKey, Block], num_blocks: int) -> None:
         self._stored = stored
@@ -50,7 +53,7 @@ class Prefixes:
         return self._latest[2]
 
     def forget(self, blocks: Iterable[Block]) -> None:
-        """Drop the segments of blocks that lose their keys."""
+        """Invalidate the cached runs of keys that contain blocks which are being evicted."""
         segment_of = self._segment_of
         for block in blocks:
             if (segment := segment_of[block.id]) is not None:
@@ -70,7 +73,8 @@ class Prefixes:
         matched: set[int] = set()  # The ID of the first block of each matched segment.
         unmatched: list[BlockKey] = []
         gaps: list[int] = []
-        # Conversations that share a system prompt branch within a segment, so matching continues behind one that differs.
+        # Keep matching cached runs of keys after one differs, because conversations with one system prompt diverge in the middle
+        # of a run.
         for first in range(0, len(keys), _SEGMENT_BLOCKS):
             part = keys[first : first + _SEGMENT_BLOCKS]
             segment = self._find_segment(part)

@@ -84,7 +84,7 @@ def evict_prompt(pool: BlockPool, digits: str) -> int:
 
 
 def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
-    """Return the keys of the blocks in memory that directly extend a prefix, which its tails do not."""
+    """Return the keys of the blocks in memory that continue a prefix with more tokens, excluding its windows and states."""
     return [child for block in list(pool.tree.get_children(key)) if (child := block.key) and not is_tail(child)]
 
 

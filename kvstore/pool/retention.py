@@ -78,7 +78,7 @@ class Retained:
         return taken
 
     def take_excess(self, max_blocks: int, exempt: Container[Namespace]) -> list[Block]:
-        """Take blocks, from the tenant with the most, until the tenants outside ``exempt`` retain ``max_blocks`` together."""
+        """Stop retaining blocks, from the tenant with the most first, until those outside ``exempt`` have ``max_blocks``."""
         taken: list[Block] = []
         while len(self) > max_blocks:
             counts = {tenant: count for tenant, count in self._counts.items() if tenant not in exempt}
@@ -105,7 +105,10 @@ class RetainedPrefixes:
         self._ends: dict[BlockKey, tuple[float, int, Namespace]] = {}
 
     def add(self, keys: Sequence[BlockKey], tenant: Namespace, deadline: float) -> None:
-        """Retain a prefix, in place of those that it contains and outlasts, such as a conversation's earlier turns."""
+        """Retain a prefix until ``deadline``.
+
+        It replaces its own shorter prefixes that expire no later, such as earlier turns.
+        """
         for key in self._ends.keys() & keys:
             if self._ends[key][0] <= deadline:
                 del self._ends[key]

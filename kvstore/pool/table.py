@@ -20,7 +20,7 @@ from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
 
 class BlockTable(ABC):
-    """The state of every block. The pool validates all arguments, and documents the members that it passes on unchanged."""
+    """The state of every block in a pool. ``BlockPool`` validates the arguments, and documents the methods that it shares."""
 
     slots: Sequence[Block]
     tree: Tree
@@ -84,7 +84,10 @@ class BlockTable(ABC):
 
     @abstractmethod
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
-        """Add a reader, which holds the first ``num_held`` blocks already. A ``namespace`` that is not empty claims them."""
+        """Add a reader to stored blocks, of which it already holds ``num_held``.
+
+        A non-empty ``namespace`` is charged for them.
+        """
 
     @abstractmethod
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:

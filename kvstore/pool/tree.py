@@ -42,7 +42,8 @@ class Tree:
         self.journal = Journal()
         # One child of each parent key. The few parents that have several are also in forks.
         self._child: dict[BlockKey, Block] = {}
-        self._boundaries: dict[BlockKey, BlockKey] = {}  # Maps the last key of each tail to the last key of its prefix.
+        # Maps the last key of each stored window or state (a tail) to the last key of its prefix.
+        self._boundaries: dict[BlockKey, BlockKey] = {}
         self.num_children: Mapping[BlockKey, int] = _ChildCounts(self._child, self.forks)
 
     def get_children(self, key: BlockKey) -> Collection[Block]:
@@ -112,7 +113,7 @@ class Tree:
         return keys
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Record the stored blocks among ``keys`` as the tail of ``boundary``, until the last of them is removed."""
+        """Link the stored window or state blocks ``keys`` to the prefix that ends at ``boundary``, until the last is removed."""
         found = {key: self.stored[key] for key in (*self.tails.get(boundary, ()), *keys) if key in self.stored}
         if not found:
             return
@@ -123,7 +124,7 @@ class Tree:
         self._boundaries[last] = boundary
 
     def forget_tails(self, removed: Iterable[BlockKey]) -> None:
-        """Drop the tails that end at removed keys."""
+        """Unlink from their prefixes the windows and states whose last blocks have been removed."""
         for key in filter(self._boundaries.__contains__, removed):
             self.tails.pop(self._boundaries.pop(key), None)
 

@@ -41,7 +41,9 @@ async def serve_loan(
     client: socket.socket,
     turns: MutableMapping[int, asyncio.Lock] | None = None,
 ) -> None:
-    """Use the memory until the worker recalls it or its session ends, and confirm once no NIC can access it.
+    """Keep the worker's GPU memory registered until it asks for it back or detaches.
+
+    Confirm the release once no NIC can access the memory.
 
     The loans of different views run concurrently. Those of one view wait for each other on its lock in ``turns``.
     """
@@ -49,7 +51,8 @@ async def serve_loan(
     registered = ExitStack()
     turn = AsyncExitStack()
     try:
-        with ExitStack() as descriptors:  # A registration holds its own reference to a dma-buf.
+        # The descriptors are closed after registering, because an RDMA registration holds its own reference to a dma-buf.
+        with ExitStack() as descriptors:
             session, description, buffers = await _read_request(node, memory, client, descriptors)
             if turns is not None:
                 await turn.enter_async_context(turns.setdefault(description.view, asyncio.Lock()))
@@ -75,7 +78,7 @@ async def _use(
     session: WorkerSession, device: DeviceMemory, view: int, data_port: DataPort, client: socket.socket, *, can_receive: bool
 ) -> None:
     def stop_reading() -> None:
-        with suppress(OSError):  # The loan has already ended.
+        with suppress(OSError):  # The socket is already closed if the worker's GPU memory has been released.
             client.shutdown(socket.SHUT_RD)
 
     target = name_target(device.grants.address)

@@ -54,7 +54,7 @@ class DoorbellReader:
                 self._doorbell: Doorbell | None = Doorbell(*self.descriptors)
                 stack.pop_all()
         except OSError as error:
-            raise PeerUnavailableError(  # The worker retries after this error type.
+            raise PeerUnavailableError(  # Raise PeerUnavailableError, because that makes the worker try to attach again.
                 "cannot allocate a doorbell",
                 where=Where(stage=Stage.ATTACH),
                 why=str(error),
@@ -84,12 +84,12 @@ class DoorbellReader:
 
     @property
     def dropped(self) -> int:
-        """The number of records that no push consumed."""
+        """The number of doorbell records that were discarded because no outgoing transfer used them."""
         with self._lock:
             return self._announced.dropped
 
     def expect(self, push: int, grant: Grant) -> None:
-        """Start queueing records for a push. Raises ProtocolError if its ID was used before."""
+        """Start queueing the doorbell records of an outgoing transfer. Raises ProtocolError if its ID was used before."""
         with self._lock:
             if self._close_error is not None:
                 raise copy.copy(self._close_error) from self._close_error.__cause__
@@ -107,7 +107,7 @@ class DoorbellReader:
         self._wake()
 
     def forget(self, push: int) -> None:
-        """Drop further records of a push. Its hand-off may still receive one span."""
+        """Discard further doorbell records of an outgoing transfer. A span that is being submitted may still reach it."""
         with self._lock:
             self._announced.forget(push)
             self._feeds.pop(push, None)

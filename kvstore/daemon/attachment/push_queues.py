@@ -56,7 +56,10 @@ class PushQueues:
         self.dropped = 0
 
     def expect(self, push: int, grant: Grant) -> None:
-        """Open a push and queue its buffered records. Raises ProtocolError if the push ID was used before."""
+        """Start the queue of an outgoing transfer, with any doorbell records that arrived early.
+
+        Raises ProtocolError if the transfer's ID was used before.
+        """
         if push in self._pushes or push in self._ended:
             raise ProtocolError(
                 f"push {push} cannot be opened",
@@ -137,7 +140,8 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        if record.push in self._ended:  # Making room in the buffer may just have ended this record's own push.
+        # Making room in the buffer may have dropped earlier records of this same transfer, which ends it.
+        if record.push in self._ended:
             self.dropped += 1
             return
         early = self._early.setdefault(record.push, _Early(now))

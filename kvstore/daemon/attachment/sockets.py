@@ -172,7 +172,8 @@ class MemorySocket(_Listener):
     async def _respond(self, doorbell: AttachedDoorbell, mappings: Mappings | None, client: socket.socket) -> None:
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-        if uid not in (os.getuid(), 0):  # Engine images run as root.
+        # Accept root as well as the sidecar's own user, because the engines' container images run as root.
+        if uid not in (os.getuid(), 0):
             log.warning("refused the arena to process %d of user %d; run the engine as this user or as root", pid, uid)
             return
         attached = doorbell()
@@ -182,7 +183,8 @@ class MemorySocket(_Listener):
         client.settimeout(_SEND_SECONDS)
         with mappings.open(self.arena) if mappings else nullcontext(self.arena.fd) as fd:
             try:
-                send_arena(client, self.arena, *attached, fd)  # 24 bytes never block on a new socket.
+                # Sending on the event loop is safe, because this 24-byte message never blocks on a new socket.
+                send_arena(client, self.arena, *attached, fd)
             except OSError as error:
                 log.info("process %d disconnected before receiving the arena: %s", pid, error)
 

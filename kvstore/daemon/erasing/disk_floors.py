@@ -69,7 +69,7 @@ class DiskFloors:
         self._eraser.repeat()
 
     def discard_unnamed(self, records: Sequence[Record]) -> None:
-        """Evict erased blocks from memory if only their disk records name their tenant, as after a pinned prefix is restored."""
+        """Evict the erased blocks in memory whose tenant is known only from their disk records, such as restored pins."""
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:
             self._node.discard(keys)

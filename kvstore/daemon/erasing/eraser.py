@@ -45,7 +45,7 @@ class Eraser:
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: Counter[Scope] = Counter()
-        # The completed erases. The next erase of the same scope restarts its count of erased blocks.
+        # The erases that this tier has completed. A new erase of the same scope counts its blocks from zero again.
         self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._wakeup = asyncio.Event()

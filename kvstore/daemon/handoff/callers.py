@@ -138,7 +138,7 @@ class _Caller:
 
 
 def _is_sent_at_once(call: Call) -> bool:
-    """Return whether a call asks for all of a rank's KV.
+    """Return whether a request asks for all of a rank's KV at once, instead of one of several segments.
 
     Only then may its answer be delayed, because a later segment could be waiting for this one's staging slots.
     """

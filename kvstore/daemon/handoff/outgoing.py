@@ -216,7 +216,7 @@ class OutgoingTransfers:
         await asyncio.gather(*ending, return_exceptions=True)
 
     def placed(self, holding: Holding) -> Holding:
-        """Return ``holding`` with the grant and peer of its transfer, if it has one."""
+        """Add the grant and peer of an outgoing transfer to the status record of the blocks that it reads, if there is one."""
         transfer = self._live.get(holding.owner)
         if transfer is None:
             return holding

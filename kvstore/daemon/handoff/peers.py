@@ -151,7 +151,7 @@ class Peers:
                 reply(message)
 
     async def _run(self, peer: _Peer) -> None:
-        """Open the channel. Until that succeeds, use RPCs for as long as the peer gets requests."""
+        """Keep trying to open the hand-off channel to a peer, and use RPCs meanwhile. Stop once the peer is no longer used."""
         try:
             while not await self._connect(peer):
                 self._use_rpcs(peer)

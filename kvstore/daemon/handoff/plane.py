@@ -51,7 +51,7 @@ class HandoffLog:
 
 
 class PoolPlane:
-    """The data plane of the session that is attached to ``pool`` now. ``call`` sends a request to a peer."""
+    """Opens grants and starts transfers for the rank that is attached to ``pool``. ``call`` sends a request to a peer."""
 
     def __init__(
         self, pool: BasePool, call: Callable[[str, Request, Ticket | None, Reply], Callable[[], object]], log: HandoffLog
@@ -117,7 +117,8 @@ class PoolPlane:
 
         on_open(Ticket(grant, target.address, target.endpoint, store.layout, store.fingerprint))
         pool.incoming.watch(grant.grant, settle)
-        settle(has_progressed=False)  # Another thread may already have ended the grant.
+        # Check the grant once now, because another thread may have ended it before the callback was registered.
+        settle(has_progressed=False)
         return lambda: store.revoke(grant.grant, grant.epoch, CancelledByCallerError("its load failed or was aborted"))
 
     def start_push(self, order: StartPush, on_end: OnPushed, run: Run) -> _Push:
@@ -171,7 +172,7 @@ class _Push:
     """
 
     handoff: Handoff | None = None
-    send: BlockSend | None = None  # A single-frame transfer has this instead of ``handoff``.
+    send: BlockSend | None = None  # The transfer's handle if it takes the single-frame fast path. ``handoff`` then stays None.
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None
 

@@ -66,7 +66,8 @@ class RankChannel:
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         while not (request.early or self.exchange.offers.has_offer(request.name)) and self._channel.read():
-            pass  # The offer was posted before the prefill's response left, but may not have been read yet.
+            # Read the rank's pending messages first. It posted its offer before the prefill responded, but that may be unread.
+            pass
         return self.exchange.submit(request, ticket, reply)
 
     def close(self) -> None:

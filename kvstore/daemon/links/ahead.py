@@ -33,7 +33,7 @@ _LIST_SECONDS = 1.0
 # engine takes far longer to start.
 _NUM_EQUAL_LISTINGS = 10
 _STABLE_FACTOR = 4
-# Every sidecar lists every node, so in a large fleet each does it less often.
+# Every sidecar fetches the whole node list, so this rate limit makes each do that less often in a large fleet.
 _NODES_PER_SECOND = 25
 # A peer's links are checked when its nodes or the local ranks change, and then at intervals that double. That retries failed
 # links and keeps working ones from their idle timeout.
@@ -168,7 +168,7 @@ class _Ahead:
 
 
 def _group_by_sidecar(listing: Iterable[NodeInfo]) -> dict[str, frozenset[object]]:
-    """Return the transfer pools of each sidecar, by its control address. Other pools announce a worker."""
+    """Group the listed transfer pools, which are those that announce no worker, by their sidecar's control address."""
     found: dict[str, set[object]] = {}
     for node in listing:
         if node.worker is None and not node.draining and not node.control.startswith("unix:"):

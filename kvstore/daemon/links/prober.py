@@ -1,4 +1,4 @@
-"""Both ends of a probe: measuring a peer's rails, and lending the scratch buffer to a peer."""
+"""Runs both ends of a link probe: it measures the rails to a peer, and lets peers write to a scratch buffer."""
 
 from __future__ import annotations
 
@@ -248,7 +248,8 @@ class Prober:
             result.peer_rail = self.pairings.get_peer_port(peer, rail) or ""
         closing = CloseProbe(grant.window, path.value, result.peer_rail, result.bytes)
         remote = await rpc.call(channel, links.CLOSE_PROBE, closing, _RPC_SECONDS, peer)
-        is_port_down = isinstance(result.error, ConfigError)  # A port that is down cannot be blamed on a lack of CPU.
+        # A probe that failed because its port is down is a real fault, even if the host was also short of CPU.
+        is_port_down = isinstance(result.error, ConfigError)
         counters = self._read_counters(path.value, port) | Counter(local.counters)
         counters += Counter(remote.counters)
         counters += {signal.value: count for signal, count in result.counters.items()}

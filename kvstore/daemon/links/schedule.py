@@ -14,8 +14,8 @@ __all__ = ["ProbeSchedule"]
 _MAX_HISTORY = 1024
 # A probe order that is still not carried out this long after its lease has ended is dropped.
 _GRACE_SECONDS = 60.0
-# Slow or failed transfers trigger one probe in this time on average. A rail that has failed or nearly stopped may borrow from
-# later periods.
+# The average interval between probes that slow or failed transfers may trigger. A rail that has failed or nearly stopped can be
+# probed sooner.
 _TRIGGER_SECONDS = 3.0
 _MAX_BORROWED_SECONDS = 12.0
 SEVERE_RATIO = 0.25
@@ -50,7 +50,7 @@ class ProbeSchedule:
         return list(dict.fromkeys(order.peer for order in self._orders))
 
     def trigger(self, peer: str, rail: str, ratio: float) -> bool:
-        """Request a probe of a rail that reached ``ratio`` of its usual rate. Return False if no order names the peer."""
+        """Request a probe of a rail that reached ``ratio`` of its usual rate. Return False if no router wants the peer probed."""
         control = next((order.control for order in reversed(self._orders) if order.peer == peer), None)
         if control is None:
             return False

@@ -22,7 +22,7 @@ _THROTTLED_UNITS = {"throttled_usec": 1e-6, "throttled_time": 1e-9}
 
 
 class Starvation(NamedTuple):
-    """Fractions of an interval. ``stalled`` is when this process could not run, and ``total`` adds other threads' waits."""
+    """The fractions of an interval lost to a lack of CPU. ``stalled`` is for this process, and ``total`` adds other threads."""
 
     stalled: float = 0.0
     total: float = 0.0

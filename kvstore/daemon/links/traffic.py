@@ -29,7 +29,7 @@ _POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
 
 
 class Totals(NamedTuple):
-    """One pool's bytes and seconds in flight, and its failed rails, since its arena was created."""
+    """One pool's running totals of RDMA traffic: bytes sent, seconds with data in flight, and failed rails."""
 
     traffic: Mapping[Route, tuple[int, float]]
     failures: Mapping[Route, int]

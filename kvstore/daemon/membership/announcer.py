@@ -180,8 +180,8 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # A mismatch on a full resync, or twice in a row, means that the directory does not list this node yet, so wait. An
-            # empty report would not reveal that.
+            # If the inventory's digest mismatches on a full resync, or twice in a row, the directory does not list this node yet,
+            # so wait before reporting again. An empty report would not reveal that.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

@@ -68,7 +68,8 @@ def _listen(address: str) -> socket.socket:
 
 
 async def _serve_connection(routes: Routes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    writer.transport.set_write_buffer_limits(0)  # Makes drain() wait until the kernel has the whole response.
+    # With a buffer limit of 0, drain() waits until the kernel has the whole response.
+    writer.transport.set_write_buffer_limits(0)
     try:
         async with asyncio.timeout(_TIMEOUT_SECONDS):
             try:

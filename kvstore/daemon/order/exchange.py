@@ -149,7 +149,7 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
-            # Count a peer of the previous listing as seen now. That listing may be old, so the peer may only just have left.
+            # Treat the peers of the previous directory listing as seen just now, because they may have left at any time since.
             if peer.pools:
                 peer.seen_at = self._now()
             peer.pools = []

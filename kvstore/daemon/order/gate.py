@@ -28,7 +28,7 @@ from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
 
 _ARENA_REGION = 0
-_ERASE_SECONDS = 1.0  # A put that ends this soon after an erase may have begun before it.
+_ERASE_SECONDS = 1.0  # A put that finishes within this time after an erase may have started before that erase.
 
 
 @lru_cache(maxsize=1024)
@@ -83,7 +83,7 @@ class Gate:
 
     @property
     def open_format(self) -> str:
-        """The name in ``Order.disk_gaps`` of the disk format that :meth:`may_have` covers, or ""."""
+        """The name of the block format that the pool's disk has open, or "" unless the whole disk is in service."""
         disk = self._node.disk
         is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
         return self._format_name if is_open else ""
@@ -129,7 +129,7 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Return how far the disk's files for ``store`` have missed puts and deletes that have since left the change logs."""
+        """Update and return the record of puts and deletes that the disk has missed and the change logs no longer have."""
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
             return DiskGaps()
@@ -247,7 +247,7 @@ class Gate:
         return keys[:1]
 
     def check_arrival(self, key: BlockKey, block: BlockId, *, is_source_current: bool) -> None:
-        """Drop a value's first block that a peer has just written into ``block``, unless it is known to be the latest version."""
+        """Discard a value that a peer has just sent, whose first block is ``block``, unless it is known to be the latest."""
         store = self._node.last_generation.store
         if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
             return
@@ -262,7 +262,7 @@ class Gate:
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
-        """Return whether another pool or format of this sidecar may have an earlier version that the put log does not show."""
+        """Return whether another pool or disk format may hold an older version of a value that the put log has forgotten."""
         for pool in self._order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
                 return True
@@ -283,7 +283,8 @@ class Gate:
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A crash may have lost recent puts. A version that is in the log is safe, because a put that replaced it was synced.
+        # A crash may have lost the records of recent puts, so distrust older copies. A version that is in the put log is safe,
+        # because any put that replaced it was synced to disk.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage

@@ -114,7 +114,7 @@ class Order:
             event.set()
 
     def find_change(self, head: BlockKey) -> int:
-        """Return the stamp of a value's latest known put or delete, or 0."""
+        """Return the timestamp of a value's latest known put or delete, or 0."""
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
@@ -139,7 +139,7 @@ class Order:
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:
-        """Record the stamp of a peer's copy of a value."""
+        """Record the timestamp of the put that wrote a value which a peer has sent."""
         if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
             log = self.puts if stamp > self._get_late_limit(self.puts) else self.late
@@ -148,7 +148,7 @@ class Order:
             self.notify()
 
     def may_have_closed_copy(self) -> bool:
-        """Return whether a disk format that is closed may have values that have left the put log, but would still be served."""
+        """Return whether disk files that no pool has open may hold valid values whose puts the log has forgotten."""
         if not self.puts.horizon:
             return False
         open_formats = {pool.open_format for pool in self.pools}
@@ -167,7 +167,9 @@ class Order:
             missed = 0
             if horizon > max(log.received, log.fleet_horizon):
                 missed = horizon
-            elif own_horizon > max(last_followed, first_stamp):  # Both sides of a partition have gone on writing.
+            elif own_horizon > max(last_followed, first_stamp):
+                # The peer's own changes left its log before they got here, as when both sides of a network partition keep
+                # writing.
                 missed = own_horizon
             log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
             log.fleet_horizon = max(log.fleet_horizon, horizon)

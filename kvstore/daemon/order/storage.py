@@ -77,7 +77,7 @@ class RecentChanges:
         self._slots = [0, 1]
 
     def resume(self, slots: Rows) -> None:
-        """Continue after the records of an earlier run, which are in ``slots`` from oldest to newest."""
+        """Continue writing the ring file after the previous process's records, whose ``slots`` are given oldest first."""
         for parity in (0, 1):
             if len(used := slots[slots % 2 == parity]):
                 self._slots[parity] = int(used[-1]) + 2
@@ -123,7 +123,8 @@ class Storage:
         self._merging = asyncio.Lock()
         self._is_loaded = False
         self._earlier_lease_end = 0
-        self._recent_since = MAX_STAMP  # The socket directory has had every change from this stamp on.
+        # The log file in the socket directory has received every put and delete from this timestamp on.
+        self._recent_since = MAX_STAMP
         self._swept_version = -1
 
     @property
@@ -337,7 +338,7 @@ class Storage:
         if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
             return int((time.monotonic() - state.uptime) * SECOND)
         elapsed = time.time_ns() - state.wall_time
-        # After a reboot, skip ahead by at least the time for which the earlier run may have issued timestamps without saving.
+        # After a reboot, advance the clock past any timestamp that the previous process may have issued without saving it.
         return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)
 
     def _summarize(self) -> object:
@@ -345,7 +346,8 @@ class Storage:
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # Save after each quarter turn of a change log, so that the disks' saved progress stays ahead of what the logs drop.
+        # Save whenever a quarter of a change log has been overwritten, so that each disk's saved position is still in the log
+        # after a restart.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
@@ -384,7 +386,7 @@ class Storage:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
-        # A rewritten log file lacks the changes that have left the logs, so first save the timestamps up to which they have left.
+        # A rewritten log file lacks the changes that the in-memory logs have dropped, so first save how far those reach.
         if not offset and any(each.horizon for each in order.logs):
             copy.summary = None
             await self._write_state(copy)

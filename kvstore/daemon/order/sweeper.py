@@ -55,7 +55,7 @@ class Sweeper:
         return TierErasure("memory", is_done, self._num_erased.get(scope, 0), num_unattributed)
 
     def _void_writes(self) -> None:
-        """Keep the writes, restores and transfers that began before an erase from caching their blocks."""
+        """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
         if (store := self._node.store_or_none) is not None and not self._node.is_engine_managed:
             store.void_holds(self._node.gate.is_erased_since)
 
@@ -111,7 +111,7 @@ class Sweeper:
             await asyncio.sleep(0)
 
     def _discard_dead(self, keys: Iterable[BlockKey]) -> int:
-        """Discard those of ``keys`` that are dead, and return the number of blocks that this frees or will free."""
+        """Discard those of ``keys`` that were replaced, deleted or erased, and return how many blocks that frees."""
         dead = []
         for key in keys:
             self._held.pop(key, None)
@@ -158,7 +158,7 @@ class Sweeper:
                 gaps.applied = max(gaps.applied, min(left.values()) - 1) if left else started
 
     async def _remove_from_disk(self, disk: DiskTier, index: DiskIndex, stamps: dict[BlockKey, int]) -> dict[BlockKey, int]:
-        """Durably remove the versions below ``stamps``, and return those that stay because they are in use."""
+        """Durably delete from disk the values older than their timestamps in ``stamps``. Return those that are still in use."""
 
         def has_old_record(head: BlockKey) -> bool:
             record = index.get(head)
@@ -172,7 +172,8 @@ class Sweeper:
         if not dead or disk.index() is not index:
             await asyncio.sleep(0)
             return {}
-        self._discard_dead(dead)  # The disk keeps the records of whatever is in memory.
+        # Discard the values from memory first, because the disk does not delete a block that is still in memory.
+        self._discard_dead(dead)
         await disk.delete(dead)
         return {head: stamps[head] for head in dead if has_old_record(head)}
 

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 # Submitting pages never blocks, so doorbell threads exit quickly.
 _JOIN_SECONDS = 1.0
-# Maximum sweep interval. Releasing blocks can start a TTL without waking the sweeper.
+# The longest interval between checks for expired grants and blocks. Releasing blocks can start a TTL without triggering a check.
 _SWEEP_SECONDS = 5.0
 
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
@@ -129,7 +129,8 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
             hint=f"Give the sidecar a larger {flag}.",
         )
     needed = layout.blocks_for(worker.context)
-    if needed > layout.blocks and not worker.gives_blocks:  # A staging pool moves longer prompts in segments.
+    # A staging pool need not hold a whole prompt, because it transfers long ones in segments.
+    if needed > layout.blocks and not worker.gives_blocks:
         log.warning(
             "the pool cannot hold one sequence of the maximum context length: %s. Increase %s.",
             logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=arena_bytes),
@@ -209,7 +210,7 @@ class BasePool:
 
     @property
     def worker_or_none(self) -> WorkerInfo | None:
-        """The attached worker, once its generation is ready."""
+        """The attached worker, or None until the pool has been set up for its model and layout."""
         return self.session_or_none.worker if self.session_or_none and self.generation_or_none else None
 
     def status(self) -> NodeStatus:
@@ -232,21 +233,24 @@ class BasePool:
 
     @property
     def generation(self) -> PoolGeneration:
-        """The attached worker's generation. Raises PeerUnavailableError if no worker is attached."""
+        """The pool's state for the attached worker's model and layout. Raises PeerUnavailableError if there is no worker."""
         if self.generation_or_none is None or self.session_or_none is None:
             raise self._no_worker_error()
         return self.generation_or_none
 
     @property
     def last_generation(self) -> PoolGeneration:
-        """The latest generation, for reading cached blocks even without a worker. Raises PeerUnavailableError if none exists."""
+        """The pool's state for its latest model and layout, whose cached blocks can be read even without a worker.
+
+        Raises PeerUnavailableError if no worker has set the pool up.
+        """
         if self.generation_or_none is None:
             raise self._no_worker_error()
         return self.generation_or_none
 
     @property
     def store_or_none(self) -> Store | None:
-        """The latest generation's store, or None before the first worker and between generations."""
+        """The pool's block store, or None before the first worker attaches and while the model or layout changes."""
         return self.generation_or_none.store if self.generation_or_none is not None else None
 
     @property
@@ -280,7 +284,7 @@ class BasePool:
             )
 
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
-        """Attach a worker, reusing the current generation if its layout and fingerprint match.
+        """Attach a worker. The pool keeps its blocks if the worker has the same layout and fingerprint as the last one.
 
         A generation is never reused by or after an engine that manages allocation. The engine could overwrite cached blocks, or
         use blocks that its predecessor's peers may still write.
@@ -299,7 +303,8 @@ class BasePool:
         session = self.session_or_none = open_session(self._num_sessions, sized, self.clock, self.start_reader)
         try:
             await self._prepare_generation(layout, arranged, worker)
-            self._require_not_draining(Stage.ATTACH)  # A drain may have started in the meantime.
+            # Check again, because a drain may have started while the pool was being set up.
+            self._require_not_draining(Stage.ATTACH)
         except BaseException:
             self.session_or_none = None
             self._close_reader(session)
@@ -359,7 +364,7 @@ class BasePool:
         """Close the current generation and join the doorbell threads."""
         if self.generation_or_none is not None:
             await asyncio.to_thread(self.generation_or_none.close)
-        # The wait may time out safely, because a transfer that is still connecting will no longer read the arena.
+        # Waiting for aborted transfers may time out safely, because one that is still connecting will never read the arena.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
@@ -434,7 +439,7 @@ class BasePool:
 
 
 def _arrange(layout: Layout, worker: WorkerInfo) -> Layout:
-    """Return the layout of a new generation's memory. Raises ProtocolError if the worker asks for an impossible order."""
+    """Return the layout, including the axis order, for the pool's memory. Raises ProtocolError for an impossible order."""
     try:
         return replace(layout, order=worker.pool_order) if worker.pool_order and not worker.gives_blocks else layout
     except ValueError as error:

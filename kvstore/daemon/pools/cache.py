@@ -68,7 +68,7 @@ class CachePool(BasePool):
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
-        self.order.pools.append(self.gate)  # This comes last, because opening the tiers can fail.
+        self.order.pools.append(self.gate)  # The lower tiers are opened last, because that can fail.
 
     def describe(self) -> NodeInfo:
         # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.
@@ -135,7 +135,7 @@ class CachePool(BasePool):
         return self.gate.is_dead(key)
 
     def discard(self, keys: Collection[BlockKey]) -> int:
-        """Evict dead blocks and their descendants whatever their pins, unless they are held. Returns the count."""
+        """Evict deleted or erased blocks and their descendants, even if pinned, unless they are in use. Return the count."""
         store = self.last_generation.store
         store.ask(lambda pool, _: pool.unpin(keys) if pool.pinned else 0)
         return store.evict(keys)

@@ -101,7 +101,7 @@ class DeviceGrants:
             self.revoke(grant, epoch, error)
 
     def settle_all(self) -> None:
-        """End the revoked grants whose queue pairs did not flush. Call this only once those are destroyed."""
+        """End the revoked grants whose RDMA writes were never confirmed as stopped. Their queue pairs must be destroyed first."""
         for grant, epoch in list(self._writable.items()):
             self.quiet(grant, epoch)
 

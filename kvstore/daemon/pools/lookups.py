@@ -65,7 +65,7 @@ class Lookups:
         self._store = store
         self._position = 0
         if before is None or before.fingerprint != store.fingerprint:
-            return  # Keys of another fingerprint are never looked up again.
+            return  # Record no miss causes after a change of fingerprint, because the old model's keys are never looked up again.
         keys = before.ask(lambda pool, _: list(islice(pool.stored(), _MAX_LOST_KEYS)))
         detail = render_differences(differences(before.layout, store.layout)) or "the memory layout changed"
         self.misses.note(keys, MissReason.LAYOUT, self._clock.now(), detail)

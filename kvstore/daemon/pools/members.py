@@ -67,8 +67,8 @@ class Members:
             self._engines[worker.engine_id] = engine
         self._node.mappings.expect(engine.membership)
         try:
-            # A store worker puts its membership number in its owner IDs. Those of a prefill or decode worker come from the
-            # router.
+            # Only a store worker's owner IDs contain its membership number. A prefill or decode worker gets its owner IDs from
+            # the router.
             names_holds = worker.engine_id or worker.role is Role.STORE
             yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:
@@ -78,7 +78,7 @@ class Members:
                 self._drop(engine.membership, session)
 
     def require(self, owner: OwnerId) -> None:
-        """Release an owner whose engine has left, and raise PeerUnavailableError for it."""
+        """If the engine behind ``owner`` has left the pool, release that owner's blocks and raise PeerUnavailableError."""
         membership = membership_of(owner)
         if membership and all(engine.membership != membership for engine in self._engines.values()):
             if self._node.session_or_none is not None:

@@ -1,4 +1,4 @@
-"""A pool generation, and thread-safe access to its block pool and grants.
+"""Thread-safe access to a pool's blocks and grants for one model and layout, which is called a *generation*.
 
 One lock covers both. Nothing under it blocks or copies KV.
 """
@@ -173,7 +173,7 @@ class Store:
         self.copied_at.put(blocks, self._clock.now())
 
     def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
-        """Keep the holds that began before an erase from caching their blocks.
+        """Keep the owners that acquired blocks before an erase from adding those blocks to the cache.
 
         ``is_erased`` gets a hold's namespace and start.
         """
@@ -531,7 +531,7 @@ class Store:
         return owner
 
     def _placed(self, holding: Holding) -> Holding:
-        """Return ``holding`` with its stage and grant, where known."""
+        """Add the request's stage and grant, where known, to the status record of the blocks that it holds."""
         owner = holding.owner
         grant = (
             self._ledger.unadopted[owner].grant if owner in self._ledger.unadopted else self._ledger.quarantines.grant_of(owner)

@@ -106,7 +106,8 @@ class Migration:
         The budget is half of the candidate's free blocks, so that the migration does not flush its own cache.
         """
         ours = self._node.describe()
-        await self._directory.announce(ours, TTL_SECONDS)  # The successor checks that this node is listed as draining.
+        # Announce this node first, because a successor accepts blocks only from a node that the directory lists as draining.
+        await self._directory.announce(ours, TTL_SECONDS)
         found = successors(ours, await self._directory.nodes())
         sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
         rooms = [pool.free // 2 for pool in await asyncio.gather(*map(fetch_pool_counts, sample))]

@@ -61,7 +61,7 @@ class _ReceivedStripe:
 
 @dataclass(slots=True)
 class StripedRead:
-    """Holds the stripes of ``keys[stored:]``, which peers deliver under separate grants, until their predecessors have arrived.
+    """Holds the ranges (stripes) of a prefix that several peers send in parallel, until they can be cached in order.
 
     Attributes:
         until: Deadline of the whole read.
@@ -80,7 +80,10 @@ class StripedRead:
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
-        """Add a stripe that starts at key ``first`` and had ``there`` blocks cached. Closing ``held`` releases it."""
+        """Keep a received range of blocks until it can be cached.
+
+        It starts at key ``first``, and ``there`` blocks were already cached. Closing ``held`` releases it.
+        """
         self._parts[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
     def seal(self, stored: int) -> int:
@@ -159,7 +162,7 @@ class PeerReader:
             is_current = await self._node.gate.require_source(stripe.peer, reading.namespace)
             num_cached = stripe.first + await self._read(reading, stripe, is_current=is_current)
             detail = f"the directory listed it on {peer}"
-        except OutOfBlocksError:  # Other local requests took the free blocks.
+        except OutOfBlocksError:  # Stop reading from peers, because other local requests have taken the free blocks.
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):

@@ -143,7 +143,7 @@ class Relay:
         self._sending: asyncio.Task[HandoffReport] | None = None
 
     def on_progress(self, held: int, there: int) -> None:
-        """Report that ``there`` of ``held`` blocks are ready. Sending starts only if all requested blocks are held."""
+        """Report that ``there`` of the ``held`` blocks have been read from disk. Sending starts only if all are held."""
         if there and not self._node.gate.may_lend(self._first_key):
             return
         if self._sending is None and held == self._num_blocks and self._node.store_or_none is self._pool.store:

@@ -102,7 +102,8 @@ class BlocksService:
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
             blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, key.hex(), wanted.pin))
-            if keeper and not wanted.pin and keeper.forget(key) and not blocks:  # The prefix is only on disk.
+            # A prefix that is only on disk has no pinned blocks in memory, so count its blocks on disk instead.
+            if keeper and not wanted.pin and keeper.forget(key) and not blocks:
                 blocks = len(await Catalog(self._view_pool()[0], self._index()).find_chain(key.hex()))
             if keeper:
                 await keeper.settle()

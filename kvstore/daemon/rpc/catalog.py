@@ -78,7 +78,7 @@ class Catalog:
         return tuple(reversed(chain)) if stop is None else ()
 
     async def find_evictable(self, digits: str) -> BlockKey | None:
-        """Return the first unshared key of the prefix that :meth:`resolve` finds. Raises ConfigError if it has a hard pin."""
+        """Return the first key of a prefix that no other prefix shares. Raises ConfigError if the prefix has a hard pin."""
         if (last := await self.resolve(digits)) is None:
             return None
         chain = {key: entry for key in self._walk(last, {})[0] if (entry := self.get(key))}
@@ -109,7 +109,7 @@ class Catalog:
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the blocks in memory that only the tails of ``firsts`` and of their descendants need.
+        """Return the window and state blocks in memory that only the prefixes through the keys ``firsts`` need.
 
         A tail that continues the tail of an earlier boundary descends from that boundary, and not from its own.
         """
@@ -121,7 +121,7 @@ class Catalog:
         return [key for each in boundaries for key in takewhile(lambda key: key not in needed, reversed(tails.get(each, ())))]
 
     async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
-        """Return the first keys after ``after`` that have ``marker`` and whose blocks have no parent, in ascending order."""
+        """Return a sorted page of one tenant's value keys: those after ``after`` that have ``marker`` and no parent block."""
         found: list[BlockKey] = []
         async for keys in self.scan_heads(marker, after):
             last = found[-1] if len(found) == max_heads else None
@@ -130,7 +130,7 @@ class Catalog:
         return found
 
     async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
-        """Yield the keys with ``marker`` whose blocks have no parent, once for each tier. It may skip those before ``after``."""
+        """Yield one tenant's value keys (those with ``marker``), once for each tier. It may skip keys before ``after``."""
         for keys in self._pool.scan_keys():
             marked = (key for key in keys if get_marker(key) == marker)
             yield [key for key in marked if (entry := self.get(key)) is None or entry.parent is None]
@@ -240,7 +240,7 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return ``first``, or if that block is part of a hybrid model's tail, the last key of the tail's prefix, if known."""
+        """Return the key ``first``. For a block of a hybrid model's window or state, return its prefix's last key if known."""
         key: BlockKey | None = first
         passed: set[Block] = set()
         while key is not None and is_tail(key):

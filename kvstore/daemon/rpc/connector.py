@@ -173,7 +173,7 @@ class ConnectorService:
             await previous.close()
 
     def open_channel(self, node: BasePool, sock: socket.socket, marks: Marks, max_staged: int) -> None:
-        """Serve the offers and fills of the rank that is attached to ``node``. Raises ProtocolError if there is none."""
+        """Serve the hand-off messages of the rank that is attached to ``node``. Raises ProtocolError if there is none."""
         rank = next((rank for rank in self._ranks.values() if rank.node is node and not rank.takes_offers), None)
         if rank is None:
             raise ProtocolError("the worker has not called OpenRank, or already has a channel")

@@ -116,7 +116,8 @@ class PoolServices:
     async def _revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
         why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
         if not self._node.generation.store.revoke(request.grant, request.epoch, why):
-            self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)  # The call succeeds: the grant is gone either way.
+            # Revoking a grant that has already ended counts as a success.
+            self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)
         return Empty()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
@@ -186,5 +187,5 @@ async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterat
     except BaseException:
         store.release(owner)
         raise
-    # Notify the engine first. The release still precedes any call that the engine makes in response.
+    # Notify the engine before releasing the blocks. The release still precedes any call that the engine makes in response.
     asyncio.get_running_loop().call_soon(store.release, owner)

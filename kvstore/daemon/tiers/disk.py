@@ -99,7 +99,8 @@ class DiskTier:
         self._store: Store | None = None
         self._files: StripedFiles | None = None
         self._blocks: DiskBlocks | None = None
-        self._loading: DiskBlocks | None = None  # Serves restores while the disk's index is loading, and then becomes _blocks.
+        # The disk's blocks while their index is still loading. Restores can already use them.
+        self._loading: DiskBlocks | None = None
         self._kept: dict[BlockKey, Keep] = {}
         self._kept_in: Store | None = None
         self._wakeup = asyncio.Event()
@@ -186,7 +187,7 @@ class DiskTier:
         return await self._remove(lambda blocks: blocks.delete(keys))
 
     def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool:
-        """Return whether any directory could serve a block without a parent, now or after a repair or a crash.
+        """Return whether any disk directory may hold this first block of a prefix or value, even after a repair or crash.
 
         Copies that are known to have a write timestamp below ``min_stamp`` do not count.
         """
@@ -277,7 +278,8 @@ class DiskTier:
 
         async def restore(blocks: DiskBlocks) -> int:
             nonlocal is_final
-            if not self._node.serves(blocks.store):  # The worker has left, or another owns the arena.
+            # Restore nothing if the worker has detached, or if the pool's memory now belongs to another model or layout.
+            if not self._node.serves(blocks.store):
                 return stored
             self._node.session.on_end(self._abort_restores)
             is_final = blocks.state is not IndexState.READING
@@ -369,8 +371,8 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
-        # Wait until memory has applied each remove_all. A removed value may have reached the disk after the remove_all's
-        # timestamp, and then only its eviction from memory frees its slots.
+        # Wait until each remove_all has been applied to memory. A removed value can be written to disk after the remove_all, and
+        # its disk slots are then freed only when memory evicts it.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
@@ -400,7 +402,7 @@ class DiskTier:
             blocks.abort(owner)
 
     async def _remove(self, run: Callable[[DiskBlocks], Awaitable[int]]) -> int | None:
-        """Run an eviction alone. Return its result if it has reached every directory, and otherwise None."""
+        """Run an eviction while no other disk operation runs. Return its result, or None if a directory was out of service."""
         is_complete = False
 
         async def remove(blocks: DiskBlocks) -> int:

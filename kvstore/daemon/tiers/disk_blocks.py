@@ -113,7 +113,7 @@ class DiskBlocks:
         self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
         # Blocks that were stored again while the disk had them. Their disk copies are verified instead of rewritten.
         self._unverified: dict[BlockKey, None] = {}
-        # Removed records without a parent that a crash could bring back. Any of them may be the head of a value.
+        # First blocks whose removal has not been synced to disk. A crash could bring them back, and with them a deleted value.
         self._unsynced: dict[BlockKey, list[Record]] = {}
         index.on_remove = self._note_removal
         self._placing = asyncio.Lock()
@@ -127,7 +127,7 @@ class DiskBlocks:
         return DiskUse(self._written, self._restored, self._num_corrupt, num_blocks, self._files.slots)
 
     def count_writes(self) -> int:
-        """Return how many calls of :meth:`write` have work now. None has during a restore."""
+        """Return the number of batches that are waiting to be written to disk, or 0 while a restore is running."""
         is_behind = self._apply_step()
         if self.state is not IndexState.OPEN or self._restores or not self._has_arena():
             return 0
@@ -211,7 +211,7 @@ class DiskBlocks:
             return first
 
         def accepts(block: BlockId) -> bool:
-            """Refuse a value's first block while the unread part of the index may have a newer one.
+            """Refuse to restore a value while the part of the disk index that is not loaded yet may have a newer version.
 
             No other block can be stale.
             """
@@ -461,7 +461,7 @@ class DiskBlocks:
         return len(written)
 
     async def _catch_up(self) -> None:
-        """Apply the pool's changes so far in short steps, so that :meth:`_apply_journal` has little left."""
+        """Apply the pool's pending changes to the disk index in short steps, so that the final update does not block for long."""
         end = self.store.position
         while self._apply_step() and self._backlog.position < end:  # noqa: ASYNC110 - it yields, and waits for nothing
             await asyncio.sleep(0)

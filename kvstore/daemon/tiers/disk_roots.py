@@ -41,7 +41,7 @@ class DiskRoots:
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """Answer from the index of the files that were just opened.
+        """Use the index of the newly opened ``files`` to tell which first blocks their directories hold.
 
         That index still describes a directory after it has failed.
         """
@@ -52,7 +52,7 @@ class DiskRoots:
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
 
     def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[Container[BlockKey]]:
-        """Start to erase ``key`` in a directory that stays closed meanwhile, after a thread has called ``wait_for_io``."""
+        """Start erasing ``key`` from a closed disk directory, on a thread that first waits for its pending I/O."""
 
         def erase() -> Container[BlockKey]:
             wait_for_io()

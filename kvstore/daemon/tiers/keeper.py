@@ -55,7 +55,7 @@ class Keeper:
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
         self._wakeup = asyncio.Event()
-        self._synced = asyncio.Event()  # This event is set when the next synchronization of the pin file to start has finished.
+        self._synced = asyncio.Event()  # This event is set once the next update of the pin file has run from start to end.
         self._has_failed = False
 
     async def run(self) -> None:
@@ -92,7 +92,7 @@ class Keeper:
         return self._pins.pop(key, None) is not None
 
     def retain(self, owner: OwnerId) -> None:
-        """Extend the retention of an owner that is being released, if it has one, to the disk."""
+        """Protect a request's blocks on disk too, if it has asked to retain them. Call this when it releases them."""
         if (store := self._node.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
             keys = store.ask(lambda pool, _: pool.keys_of(owner))
             self._retained.add(keys, get_tenant(store.namespace_of(owner)), self._node.clock.now() + seconds)

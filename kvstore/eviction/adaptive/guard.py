@@ -81,7 +81,7 @@ class LruGuard:
         self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks
 
     def _count_later(self, visit: int) -> float:
-        """Estimate the number of distinct blocks that were released after a visit."""
+        """Estimate how many distinct blocks have been used since an earlier use, which is its LRU stack distance."""
         later = bisect(self._starts, visit)
         if not later:
             return self._size
@@ -95,7 +95,7 @@ class LruGuard:
         while len(counts) > 1 and (not counts[0] or sum(counts) - counts[0] >= self._size):
             del starts[0]
             del counts[0]
-        # Merge neighboring epochs when there are many, which happens once reuse has nearly emptied most of them.
+        # Merge neighboring groups of uses (epochs) to bound their number, which grows as reuse empties old ones.
         if len(counts) > 4 * _EPOCHS_PER_POOL:
             for epoch in reversed(range(1, len(counts))):
                 if counts[epoch - 1] + counts[epoch] <= self._epoch_blocks:

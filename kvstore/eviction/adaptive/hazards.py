@@ -32,8 +32,8 @@ _CLASSES_PER_STEP = 512
 _GOLDEN_RATIO = 0.6180339887498949  # Multiples of the golden ratio sample releases evenly, whatever pattern those have.
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
-# A group of classes corrects its hazards in three steps: at all ages, within two doublings of each age, and in each bin. A step
-# has weights for the bins, and takes about this many reuses to outweigh the estimate before it.
+# Reuse probabilities are refined in three passes: over all ages, over ages within a factor of four, and per age bin. Each pass
+# has weights for the bins, and the number of reuses that it needs to outweigh the previous estimate.
 _BINS = np.arange(_NUM_BINS)
 _STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4).clip(0), 4.0), (np.eye(_NUM_BINS), 16.0))
 
@@ -67,7 +67,7 @@ class ReuseModel:
         self._reused = np.zeros(2 * self._window, np.intp)
         self._bins = np.zeros(2 * self._window, np.intp)
         self._fractions = np.zeros(2 * self._window)
-        # Most classes never occur, and are left out of the fit.
+        # The block classes that have occurred. Most never do, and are left out when the model is fitted.
         self._seen: set[int] = set()
         self.values = np.zeros((math.prod(shape), _NUM_BINS))
 
@@ -98,7 +98,7 @@ class ReuseModel:
         return self.add_release(class_, now)
 
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
-        """Record that a fraction of a release's blocks was used again.
+        """Record that a fraction of the blocks that were released together has been used again.
 
         With ``age`` None, that fraction leaves the statistics without counting as a reuse.
         """
@@ -135,7 +135,7 @@ class ReuseModel:
         return values
 
     def fit_lifetimes(self, room: int, now: float) -> Floats:
-        """Return the seconds for which to keep each class, so that the ``room`` most valuable releases are kept at a time.
+        """Return how many seconds to keep each class of blocks, in a cache with room for ``room`` released prefixes.
 
         All are 0 if there is room for every release that has not been reused. A class without a release copies a neighbor.
         """

@@ -38,7 +38,7 @@ _PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # Pauses be
 _LENGTH_EDGES = (2, 8, 32, 128, 512)  # Lengths are in blocks.
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
-# A restore releases its blocks just before its request acquires them. That is one use, not two.
+# Uses closer together than this count as one, because a restore releases its blocks just before its request acquires them.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
 # The history remembers 2.5 times the pool's number of keys, plus this many. An evicted key takes 8 bytes in the native core.
@@ -49,8 +49,8 @@ _BLOCKS_PER_VISIT = 8
 _MIN_GRADUAL_BLOCKS = 1 << 17
 # After the latest sign that a pool stores values (chains that are useless unless whole), assume so for at least this many visits.
 _MIN_VALUE_VISITS = 4096
-# Unless the pool reports that it stores values, the policy infers it from this many value-like misses, each within _MAX_SIGN_GAP
-# visits of the previous one.
+# The policy infers that a pool stores values, and not KV, after this many misses that look like reads of values. They must be at
+# most _MAX_SIGN_GAP uses apart.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
@@ -83,7 +83,9 @@ class _Part:
 
 
 class History:
-    """Classifies the releases of a pool of ``num_blocks`` blocks, and reports them and their reuses to ``model`` and ``guard``.
+    """Assigns a reuse class to the blocks that a pool of ``num_blocks`` releases, from their earlier uses.
+
+    It reports releases and reuses to the reuse ``model``, and to the ``guard`` that compares the policy with LRU.
 
     A *value* is a chain that is useless unless it is whole. Only its first key, the head, stays the same when it is stored again,
     and a lookup that misses asks only for that. So the head stands for the whole value, which is never split into parts.
@@ -110,14 +112,14 @@ class History:
 
     @property
     def should_follow_lru(self) -> bool:
-        """Whether LRU has done better, is safer, or keeps blocks for longer than the history can tell."""
+        """Whether to evict in LRU order: LRU has hit more, is safer, or keeps blocks longer than this history reaches back."""
         return self.guard.is_behind or self.guard.are_evictions_final or self.guard.count_visits() > self._visits.capacity
 
     def expect_values(self) -> None:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
 
     def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Like :meth:`classify`, for a chain of Python blocks. Yield each visit with its slice of the chain."""
+        """Record the release of a prefix of Python blocks, like :meth:`classify`. Yield each use's record with its blocks."""
         groups = []
         first = 0
         for number, num_keys in _count_repeats(self.find_visits(keys)):
@@ -132,7 +134,9 @@ class History:
             first = part.stop
 
     def classify(self, chain: Sequence[Group], now: float, skew: float) -> list[Visit]:
-        """Record the release of a chain, which lists parents first, and return a visit for each part that has the same past.
+        """Record the release of a prefix, and return a :class:`Visit` for each range of blocks with the same history of use.
+
+        ``chain`` lists parents first.
 
         ``now`` is ``skew`` seconds ahead of the clock that ``stored_at`` comes from.
         """
@@ -216,7 +220,7 @@ class History:
         return self.has_values
 
     def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
-        """Count a reuse unless its lookup has done so, and return the blocks' new number of turns and pause."""
+        """Count a reuse of blocks, unless their lookup already has. Return their number of turns and the pause between turns."""
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
         num_counted = 0 if is_hit else min(num_blocks, past.num_missed)
         if not is_hit:
@@ -241,7 +245,7 @@ class History:
 
 
 def _count_repeats(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Run-length encode the visit numbers of a prefix's keys. Forgotten keys (0) join the next known visit."""
+    """Run-length encode the IDs of the last uses of a prefix's blocks. An unknown ID (0) counts as the next known one."""
     repeats: list[tuple[int, int]] = []
     for number, run in groupby(numbers):
         num_keys = len(list(run))

@@ -30,7 +30,10 @@ _SPARED_VALUE = 1e3
 
 
 class Adaptive(Policy):
-    """The adaptive policy for a pool of ``blocks`` blocks. Either the native core or :class:`Runs` ranks them."""
+    """The eviction policy that learns when prefixes are reused, for a pool of ``blocks`` blocks.
+
+    The native core keeps the eviction order, or else :class:`Runs` does.
+    """
 
     class_shape = SHAPE
 

@@ -1,4 +1,4 @@
-"""The adaptive policy's runs of Python blocks, for a pool that does not use the native core. Pure."""
+"""Keeps the adaptive policy's eviction order without the native core. A *run* is blocks that were last used together. Pure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _TIE_BREAK = 1e-13  # A run's value rises by this fraction per earlier release, 
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """Cached blocks of one visit, parents first. ``anchors`` are the keys of their parents outside the run.
+    """Consecutive cached blocks that were last used together. ``anchors`` are the keys of their parents outside the run.
 
     Once a request has acquired them all, ``acquired`` lists them, for as long as none has joined another run. The next turn of a
     conversation can then continue the run without updating each block.
@@ -44,7 +44,7 @@ class Runs:
     def __init__(self, num_blocks: int) -> None:
         self._run_of: dict[Block, _Run] = {}  # Each block's latest run. A block keeps its entry when it is no longer cached.
         self._num_blocks = 0
-        # For each key, the number of runs that continue from it. Such a block cannot be evicted yet.
+        # For each block key, the number of cached runs that continue its prefix. A block that has any cannot be evicted yet.
         self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
         self._cut: _Run | None = None  # The run from which the latest block was evicted.
@@ -95,7 +95,7 @@ class Runs:
             self._shrink_run(run, [block for block in run.blocks if block not in removed])
 
     def evict(self, count: int, estimate_values: Estimator, *, finishes_runs: bool) -> list[Block]:
-        """Remove and return ``count`` blocks. ``finishes_runs`` begins with the run that the last call has cut."""
+        """Evict and return ``count`` blocks. With ``finishes_runs``, start with the run that the last call evicted in part."""
         evicted: list[Block] = []
         if finishes_runs and self._cut is not None and self._cut.blocks:
             self._evict_in_order((self._cut,), count, evicted)
@@ -117,7 +117,7 @@ class Runs:
         return list(map(self._runs.__getitem__, chosen[values[chosen].argsort()].tolist()))
 
     def _evict_in_order(self, ranked: Iterable[_Run], max_blocks: int, evicted: list[Block]) -> None:
-        """Extend ``evicted`` to ``max_blocks``. A run that has children waits, and follows right after the last of them."""
+        """Evict blocks from the given runs until ``evicted`` has ``max_blocks``. A run is evicted only after its children."""
         waiting: dict[BlockKey | None, _Run] = {}
         for next_run in ranked:
             due = [next_run]
@@ -145,7 +145,7 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Remove ``blocks[first:]`` from the eviction order as far as they are one run, or at least its first half.
+        """Stop tracking many blocks at once, if ``blocks[first:]`` starts with at least half of one cached run.
 
         Return the number removed.
         """

@@ -56,7 +56,7 @@ class VisitLog:
         self._records = np.empty(capacity * _RECORD.size, np.uint8).data
 
     def append(self, visit: Visit) -> None:
-        """Give a visit the next number, and store it."""
+        """Store the record of a use of blocks under the next sequence number."""
         self.latest += 1
         visit.number = self.latest
         self.update(visit)
@@ -65,11 +65,14 @@ class VisitLog:
         _RECORD.pack_into(self._records, visit.number % self.capacity * _RECORD.size, *_get_fields(visit))
 
     def get_class(self, number: int) -> int:
-        """Return only a visit's class, or 0. The disk tier asks for each evicted block."""
+        """Return the reuse class of a recorded use, or 0.
+
+        The disk tier asks for it for each evicted block, so it must be cheap.
+        """
         return int(self._read(number)[0]) if self._has(number) else 0
 
     def get(self, number: int) -> Visit | None:
-        """Return a copy of a visit, or None if the number is 0 or too old."""
+        """Return a copy of the recorded use with this sequence number, or None if the number is 0 or too old."""
         if not self._has(number):
             return None
         *fields, num_missed = self._read(number)
@@ -86,7 +89,7 @@ class VisitLog:
 
 
 class VisitTable:
-    """The number of each recent key's latest visit, in two generations. The native core has its own table."""
+    """Maps recent block keys to the sequence numbers of their latest uses. The native core has a table of its own."""
 
     def __init__(self, max_keys: int) -> None:
         self._max_recent = max_keys // 2
@@ -94,7 +97,7 @@ class VisitTable:
         self._earlier: dict[BlockKey, int] = {}
 
     def find_visits(self, keys: Sequence[BlockKey]) -> list[int]:
-        """Return the number of each key's latest visit, or 0 for an unknown key."""
+        """Return the sequence number of each block key's latest use, or 0 for an unknown key."""
         return [self._recent.get(key) or self._earlier.get(key, 0) for key in keys]
 
     def put(self, keys: Iterable[BlockKey], number: int) -> None:

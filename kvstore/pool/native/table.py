@@ -1,4 +1,4 @@
-"""Drives the core's table of blocks, and keeps what exists only per prefix: pinned ends and tails."""
+"""Wraps the native core's block table, and tracks pinned prefixes and their window and state blocks in Python."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this man
 
 
 class NativeTable(BlockTable):
-    """A table for a built-in ``policy``. ``holds`` is the pool's live mapping, which names the writers of blocks."""
+    """The native core's block table, for a built-in eviction ``policy``. ``holds`` tells which owner writes which blocks."""
 
     def __init__(self, num_blocks: int, policy: Policy, holds: Mapping[OwnerId, Hold]) -> None:
         self.predictor = HitPredictor(num_blocks, policy)

@@ -24,7 +24,7 @@ _TOKEN = np.dtype("<u4")
 
 
 class Chains:
-    """The keys of one request under the ranks' ``fingerprints``. The request's own keys are for ``pool``.
+    """Computes a request's block keys under each rank's fingerprint, as earlier releases stored them.
 
     ``num_blocks`` is the number of leading blocks whose keys can be computed for every rank.
     """
@@ -89,7 +89,7 @@ class Named(NamedTuple):
 
 
 class NamedChains(Chains):
-    """The keys of a request whose blocks have names. It has none unless there is a valid salt for each of the ``shards``."""
+    """Computes the per-rank keys of blocks that the client names itself. That needs a valid salt for each of the ``shards``."""
 
     def __init__(self, request: Acquire, pool: Fingerprint, shards: Sequence[ShardFormat], named: Named) -> None:
         self._salts = {shard.fingerprint: salt for shard, salt in zip(shards, named.salts, strict=False)}

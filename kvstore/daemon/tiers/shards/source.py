@@ -75,7 +75,8 @@ class ShardSource:
             return stored
         keys = await chains.compute_all()
         async with self._converting:
-            if len(keys) <= stored or not node.serves(store):  # A new generation may own the arena by now.
+            # The pool's memory may have been given to another model or layout in the meantime.
+            if len(keys) <= stored or not node.serves(store):
                 return stored
             owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
             arena = node.generation.regions.memory(_ARENA_REGION)
@@ -94,7 +95,7 @@ class ShardSource:
         return restored.stop
 
     def _find_ranks(self) -> Ranks | None:
-        """Return the attached worker's ranks, or None if there can be nothing to convert."""
+        """Return where the attached worker's ranks stored their per-rank blocks, or None if there can be none to convert."""
         node = self._node
         if (worker := node.worker_or_none) is None or not worker.shards or (node.disk is None and node.objects is None):
             return None
@@ -163,7 +164,7 @@ class _Reader:
             await asyncio.gather(*(task for _, task in reading), return_exceptions=True)
 
     async def _join(self, run: range) -> tuple[Bytes, int]:
-        """Return a buffer for the blocks with these indices, and how many leading ones have all their parts."""
+        """Assemble these blocks from the ranks' parts. Return their buffer, and how many leading blocks are complete."""
         whole = np.empty(len(run) * self._block_bytes, np.uint8)
         return whole, min(await asyncio.gather(*(self._read_part(group, run, whole) for group in self._ranks.groups)))
 
