@@ -65,7 +65,7 @@ def test_every_exemption_is_needed(observed, release):
 
 
 @each_release
-def test_only_released_wiring_is_dissolved(release):
+def test_only_released_process_wiring_is_exempt_from_compatibility(release):
     released = [f"{name}.{member}" for name, members in snapshots.load("python", release).items() for member in members or [""]]
     for entry in snapshots.load_dissolved()[release]:
         assert f"{entry.partition(':')[0]}.".startswith(tuple(f"kvferry.{package}." for package in WIRING)), entry

@@ -185,7 +185,7 @@ async def test_corrupt_object_is_a_miss_and_is_kept(tmp_path):
     assert path.exists()
 
 
-async def test_replicas_and_tiers_fill_each_others_gaps(tmp_path):
+async def test_missing_part_of_a_block_is_read_from_another_rank_or_tier(tmp_path):
     copy_recorded(tmp_path, REPLICATED, "disk", "objects")
     for name in ("index", "blocks"):
         (tmp_path / "disk" / name).unlink()
@@ -210,7 +210,7 @@ async def test_skip_peer_fetch_excludes_objects(tmp_path, tier, num_blocks):
         assert await engine.count_hits(skip_peer_fetch=True) == num_blocks
 
 
-async def test_keys_with_other_inputs_get_no_blocks(tmp_path):
+async def test_per_rank_blocks_are_not_served_for_keys_with_another_salt_or_input(tmp_path):
     copy_recorded(tmp_path, GQA, "disk", "objects")
     keys = tuple(block_keys(sharded.NAMESPACE, sharded.describe_whole(GQA)[1], 4, sharded.TOKENS, [b"other"]))
     async with run_engine(tmp_path, GQA) as engine:
@@ -233,7 +233,7 @@ async def test_request_without_tokens_does_not_make_a_concurrent_one_miss(tmp_pa
         assert num_hits == 10
 
 
-async def test_shards_that_miss_heads_are_ignored(tmp_path, caplog):
+async def test_per_rank_stores_that_lack_some_kv_heads_are_ignored(tmp_path, caplog):
     copy_recorded(tmp_path, GQA, "disk", "objects")
     async with run_engine(tmp_path, GQA, shards=(ShardFormat(*sharded.describe_ranks(GQA)[0]),)) as engine:
         assert await engine.count_hits() == 0

@@ -85,7 +85,7 @@ def test_recorded_pools_are_striped(release, name, counts):
     assert [len(list(read_records(path.read_bytes()[DESCRIPTION_BYTES:]))) for path in indexes] == counts
 
 
-def test_hybrid_chains_and_tails(hybrid):
+def test_released_hybrid_model_prefixes_and_their_states_still_hit(hybrid):
     engine, prompts = hybrid
     wait_until(lambda: [engine.count_hits(keys) for prompt in prompts for keys in prompt] == [4, 3] * 3)
     assert engine.worker.status().disk.damaged == 0

@@ -86,7 +86,9 @@ POLICIES = st.lists(st.sampled_from([DataPath.SHM, DataPath.RDMA, DataPath.TCP])
     st.booleans(),
     st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), min_size=1).map(str.strip).filter(bool),
 )
-def test_arguments_rebuild_the_config(path: PathPolicy, size: int, arena: Path | None, lifeline: bool, node: str) -> None:
+def test_config_round_trips_through_command_line_arguments(
+    path: PathPolicy, size: int, arena: Path | None, lifeline: bool, node: str
+) -> None:
     config = replace(DAEMON, path=path, pool_bytes=size, arena_dir=arena, die_with_parent=lifeline, node=node)
     assert parse(DaemonConfig, to_arguments(config), {}, prog="kvferry daemon") == config
 

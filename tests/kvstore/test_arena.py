@@ -233,7 +233,7 @@ def _no_huge(make: Callable[[str, int], int], name: str, flags: int) -> int:
 
 
 @pytest.mark.parametrize("directory", ["/nowhere/at/all", "/proc"])
-def test_a_directory_that_cannot_hold_it_is_a_configuration_error(directory: str) -> None:
+def test_unusable_arena_directory_is_a_configuration_error(directory: str) -> None:
     with pytest.raises((ConfigError, MemoryUnavailableError), match=directory):
         create_arena(MIB, Path(directory))
 

@@ -53,7 +53,7 @@ async def host(tmp_path, monkeypatch):
         gc.enable()
 
 
-async def test_the_peak_is_the_final_size(host):
+async def test_growing_an_arena_needs_no_more_memory_than_its_final_size(host):
     for nbytes in (2 * MIB, 4 * MIB):
         host.allowance = nbytes
         async with host.attach(nbytes) as worker:

@@ -88,7 +88,7 @@ def test_chunks_alternate_between_nodes_and_are_filled_at_once(monkeypatch):
     assert [placed[chunk] for chunk in range(9)] == [0, 2, 3] * 3
 
 
-def test_arena_is_filled_under_a_preference_that_the_caller_does_not_keep(monkeypatch):
+def test_arena_is_allocated_on_its_numa_node_without_changing_the_callers_policy(monkeypatch):
     node = require_policies()
     seen = set()
     allocate = os.posix_fallocate

@@ -61,7 +61,7 @@ def test_deregistered_memory_gets_no_keys(target: Target, port: Port) -> None:
         assert peer.heard()[0] == Status.NOT_REGISTERED
 
 
-def test_repeated_key_request_for_a_completed_batch_is_answered_as_landed(target: Target, port: Port) -> None:
+def test_repeated_rkey_request_for_a_completed_batch_reports_success(target: Target, port: Port) -> None:
     """A rail may break between the last write and its acknowledgement, and another go on."""
     grant = target.gate.open(16)
     with RawPeer(target, port) as peer:

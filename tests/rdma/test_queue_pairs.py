@@ -171,7 +171,7 @@ def dma_buf() -> Iterator[int]:
     os.close(memory)
 
 
-def test_a_dma_buf_is_registered_or_refused_and_the_trial_says_which(port: Port, adapter: Adapter, dma_buf: int) -> None:
+def test_dma_buf_probe_predicts_whether_registration_succeeds(port: Port, adapter: Adapter, dma_buf: int) -> None:
     before = resources()
     refusal = refusal_of_dma_bufs(adapter)
     if refusal is None:

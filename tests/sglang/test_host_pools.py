@@ -13,7 +13,7 @@ from tests.support import released
 
 
 @pytest.mark.sglang_ci
-def test_every_host_pool_returns_and_released_pages_still_hit(tmp_path):
+def test_every_host_pool_is_restored_and_pages_of_earlier_releases_still_hit(tmp_path):
     for commit in released.COMMITS[1:]:
         released.check_out(tmp_path / commit, commit)
     # The process numbers its ports from the start again, so it needs a network namespace without the other tests' servers.

@@ -27,7 +27,7 @@ def check_pair(fleet, prefill, decode):
 
 
 @pytest.mark.parametrize("tp_size", [2, 1], ids=["tp2", "dp2"])
-def test_two_prefill_ranks_to_one_decode_rank(fleet, servers, tp_size):
+def test_handoff_works_from_two_prefill_ranks_to_one_decode_rank(fleet, servers, tp_size):
     flags = ["--dp-size=2", "--load-balance-method=round_robin"] if tp_size == 1 else []
     prefill = servers.start_instance("prefill", "prefill", *flags, tp_size=tp_size, SGLANG_CPU_OMP_THREADS_BIND="0|1")
     check_pair(fleet, prefill, fleet.decode)

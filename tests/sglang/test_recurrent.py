@@ -55,7 +55,7 @@ def add_decode(qwen):
 
 
 @pytest.mark.sglang_ci
-def test_states_leave_two_stages_and_the_audit_locates_a_zeroed_one(qwen):
+def test_states_are_handed_off_from_two_pipeline_stages_and_the_audit_locates_a_zeroed_one(qwen):
     qwen.reference.check_pair(qwen.prefill, qwen.decode)
     assert "handing off cache groups: kv, mamba" in qwen.prefill.log.read_text()
     assert qwen.prefill.sidecar.sum_metric('kvferry_sidecar_transfer_bytes_total{path="nixl"')

@@ -44,14 +44,14 @@ CASES = {
 
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_is_cut_at_every_event(agents, name, number):
+async def test_stream_resumes_after_a_cut_at_any_event(agents, name, number):
     async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
         await check_cuts(router.url, cutter, CASES[name])
         assert await count(router, "resumed") >= 3
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
-async def test_tokens_without_events_are_in_the_trail(agents, number):
+async def test_tokens_that_produce_no_event_are_recorded_for_resuming(agents, number):
     case = build_case(CHAT, 100, stream_reasoning=False, **FEW_LETTERS)
     async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)

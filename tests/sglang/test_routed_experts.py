@@ -78,7 +78,7 @@ def check_store_hits(generate, server, checkpoint):
 
 
 @pytest.mark.sglang_ci
-def test_store_hit_ends_where_the_requested_rows_begin(moe):
+def test_store_hit_ends_where_routed_experts_are_first_requested(moe):
     def generate(*arguments, **fields):
         flush(moe.decode)  # Its hits would count as cached tokens too.
         return moe.router.generate(*arguments, routed_dp_rank=0, **fields)
@@ -97,7 +97,7 @@ def test_routed_experts_are_right_after_a_store_hit_without_handoffs(moe, server
 
 
 @pytest.mark.sglang_ci
-def test_rows_survive_two_retracting_pauses(moe):
+def test_routed_experts_survive_two_retracting_pauses(moe):
     prompt = draw_prompt("pause", 40)
     decode = moe.decode
     body = {"input_ids": prompt, "sampling_params": {"temperature": 0, "max_new_tokens": 30, "ignore_eos": True}, "stream": True}
@@ -123,7 +123,7 @@ def count_retractions(body):
 
 
 @pytest.mark.sglang_ci
-def test_rows_survive_retractions_for_lack_of_memory(moe):
+def test_routed_experts_survive_retractions_for_lack_of_memory(moe):
     prompts = [draw_prompt(f"memory {number}", 20 + 9 * number) for number in range(4)]
     bodies = moe.router.generate(prompts, 40, **EXPERTS, routed_experts_start_len=5).json()
     for prompt, body in zip(prompts, bodies, strict=True):

@@ -179,7 +179,7 @@ def test_last_hidden_state_equals_that_of_a_single_server(moe, single, path, fie
 
 @pytest.mark.sglang_ci
 @pytest.mark.parametrize(("path", "fields"), list_cases(REFUSED) + list_cases(EQUAL_AFTER_ONE_TOKEN))
-def test_output_that_a_pair_lacks_is_refused_by_name(moe, path, fields):
+def test_output_that_a_split_request_cannot_return_is_refused_by_name(moe, path, fields):
     response = build_case(path, fields, 1).send(moe.router.url)
     assert f"{next(iter(fields))}: is not available" in response.text
     assert response.status_code == 400 or (response.status_code, fields.get("stream")) == (200, True)

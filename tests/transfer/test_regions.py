@@ -77,7 +77,7 @@ def test_a_file_with_holes_is_not_mapped() -> None:
         whole.close()
 
 
-def test_only_readable_regions_are_passed_with_an_answer(regions: Regions, arena: SharedArena) -> None:
+def test_handshake_response_shares_only_readable_regions(regions: Regions, arena: SharedArena) -> None:
     regions.register(arena.bytes, arena.fd, readable=False)
     assert regions.descriptors(readable_only=True) == []
     (memory,) = peer_memories(regions.told(Path.SHM), [], 1, readable_only=True)

@@ -269,7 +269,7 @@ async def test_stream_interval_may_differ(pair):
     assert await resume(pair.new, LETTERS, whole[: len(whole) // 2], stream_interval=3) == list_tokens(whole)
 
 
-async def test_clients_cannot_order_or_forge_a_proof(pair):
+async def test_clients_cannot_request_or_forge_the_schedulers_weights_report(pair):
     forged = {"kvferry_proof": json.dumps({"weights": "other", "difference": "weights"})}
     path, body = build_case(TEXT, 2, **FEW_LETTERS)
     forging = path, body | {"kv_transfer_params": forged, "vllm_xargs": forged}

@@ -76,7 +76,7 @@ async def fleet(tmp_path_factory):
 
 @pytest.mark.skipif(IS_OFFICIAL, reason="needs vLLM's V1 model runner")
 @pytest.mark.healthy_fleet
-async def test_v1_model_runner_speculates_from_the_token(tmp_path):
+async def test_v1_model_runner_speculates_correctly_from_the_prefills_first_token(tmp_path):
     async with start_fleet(tmp_path, NGRAM) as fleet, expecting_outcomes(fleet.decode, prefill=3):
         for prompt in ("abcd" * 8, QUESTION, QUESTION * 6):
             case = build_case(TEXT, 16, prompt=prompt, frequency_penalty=0.5)

@@ -232,7 +232,7 @@ def check_dashboard(url, names, planted):
 
 
 @pytest.mark.parametrize("name", ["tools on /v1/chat/completions", "logprobs"])
-async def test_stream_is_cut_at_every_event(pair, name):
+async def test_stream_resumes_after_a_cut_at_any_event(pair, name):
     path, body = CASES[name]
     if "prompt" in body:  # The output crosses a block boundary.
         body = body | {"prompt": body["prompt"][:58]}
@@ -292,7 +292,7 @@ async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair
         await wait_for_handoffs(pair.router, pair.decode)
 
 
-async def test_prompt_that_nixl_shortens_resumes_before_its_end(tmp_path, monkeypatch):
+async def test_store_hit_ends_before_the_end_of_a_prompt_that_nixl_has_shortened(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     monkeypatch.setenv("VLLM_SSM_CONV_STATE_LAYOUT", "DS")
     model = tiny_hybrid(tmp_path / "model")

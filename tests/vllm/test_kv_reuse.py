@@ -167,7 +167,7 @@ async def test_kv_prefilled_before_update_is_not_handed_off_after_it(fleet):
         assert await fleet.decode.generate(prompts, kv_transfer_params=params) == expected_tokens(fleet.new, prompts)
 
 
-async def test_stale_prefix_cache_does_not_spread(fleet):
+async def test_stale_prefix_cache_is_not_handed_off_after_a_weight_update(fleet):
     prompts = make_prompts("no reset")
     await fleet.prefill.generate(prompts)
     await fleet.prefill.reload(fleet.new, reset=False)
@@ -185,7 +185,7 @@ async def test_first_request_after_update_is_handed_off_without_reset(fleet, way
         assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new, prompts)
 
 
-async def test_request_running_across_update_does_not_spread(fleet):
+async def test_kv_of_a_request_that_spans_a_weight_update_is_not_shared(fleet):
     [prompt] = make_prompts("in flight", count=1, length=64)
     running = asyncio.create_task(fleet.prefill.generate([prompt], max_tokens=900))
 
@@ -206,7 +206,7 @@ async def test_request_running_across_update_does_not_spread(fleet):
         assert await split(*fleet.pair, [conversation]) == expected_tokens(fleet.new, [conversation])
 
 
-async def test_edit_between_checkpoint_samples_is_seen(fleet, tmp_path):
+async def test_checkpoint_edit_outside_the_sampled_bytes_is_detected(fleet, tmp_path):
     prompts = [[10 + token % 20 for token in prompt] for prompt in make_prompts("edit")]
     with edited_copy(fleet.old, tmp_path / "edited") as tensors:
         tensors[EMBEDDINGS][10:30] *= -1

@@ -19,7 +19,7 @@ BLOCK = 32
 CONNECTOR = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"}
 
 
-async def test_connector_hits_and_resets(start_sidecar, tmp_path, monkeypatch):  # noqa: F811
+async def test_mooncake_connector_hits_the_store_until_it_is_reset(start_sidecar, tmp_path, monkeypatch):  # noqa: F811
     sidecar = start_sidecar(store_bytes="64MiB")
     model = tiny_llama(tmp_path / "model", head_dim=32)
     (config := tmp_path / "mooncake.json").write_text(json.dumps({"protocol": "tcp"}))

@@ -116,7 +116,7 @@ async def fleet(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_is_cut_at_every_event(fleet, name):
+async def test_stream_resumes_after_a_cut_at_any_event(fleet, name):
     async with cutting(fleet.prefill[0], fleet.decode[0]) as (router, cutter):
         _, expected = await check_cuts(router.url, cutter, CASES[name])
         assert await count(router, "resumed") >= 4
@@ -124,7 +124,7 @@ async def test_stream_is_cut_at_every_event(fleet, name):
         assert summarize(CASES[name][0], await alone.read(*CASES[name])) == expected
 
 
-async def test_tokens_without_events_are_in_the_trail(fleet):
+async def test_tokens_that_produce_no_event_are_recorded_for_resuming(fleet):
     case = build_case(CHAT, 100, include_reasoning=False, **SAMPLED, **FEW_LETTERS)
     async with cutting(fleet.prefill[0], fleet.decode[0]) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)
@@ -146,7 +146,7 @@ def build_image_case(image_seed, max_tokens=12, **fields):
 
 
 @pytest.mark.healthy_fleet
-async def test_stream_about_an_image_is_cut_at_every_event(vision):
+async def test_stream_about_an_image_resumes_after_a_cut_at_any_event(vision):
     async with cutting(vision.prefill[0], vision.decode[0]) as (router, cutter):
         num_cuts, _ = await check_cuts(router.url, cutter, build_image_case(0, logprobs=True))
         assert num_cuts >= 8

@@ -389,7 +389,7 @@ async def test_requests_wait_out_a_weight_update_of_all_engines(fleet, is_announ
                 await engine.complete([1])
 
 
-async def test_seeded_sampling_with_a_chunked_prompt(fleet, router):
+async def test_seeded_sampling_is_reproducible_with_a_chunked_prompt(fleet, router):
     """vLLM for CPU crashes if it samples with a seed in a step that does not complete the prompt."""
     async with fleet.d.counts(received=2, lost=0):
         first, second = await router.generate(make_prompts(14, 1, 600) * 2, seed=5, temperature=1)

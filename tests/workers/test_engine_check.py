@@ -61,7 +61,7 @@ def test_every_kind_of_attribute_is_found():
     assert find_missing(Need(name, "") for name in (*names, *(f"toy_engine:{path}" for path in paths))) == []
 
 
-def test_similar_names_do_not_count(caplog):
+def test_similar_attribute_names_do_not_satisfy_the_engine_check(caplog):
     paths = ["Gone", "Gone.load", "Runner.only_read", "Runner.foreign", "Runner.nested", "Request.left", "Runner.left.real"]
     calls = ["Runner.load(version)", "Runner.load(path,version)", "Runner.left(path)", "LIMIT(path)"]
     names = ["toy_gone.sub:Runner", "toy_gone | toy_engine:Gone", *(f"toy_engine:{path}" for path in (*paths, *calls))]

@@ -48,7 +48,7 @@ def test_feature_is_off_while_any_running_process_says_so():
         assert server.submit(list_off).result() == list_off() == []
 
 
-def test_other_journal_is_seen_only_through_its_exported_changes():
+def test_feature_reports_of_another_host_arrive_only_as_exported_changes():
     report_off(STORE, "it is lost")
     [outdated] = open_journal().export_changes()
     turned_off, turned_on = subprocess.check_output([sys.executable, "-c", OTHER_ENGINE], text=True).splitlines()
@@ -77,7 +77,7 @@ def test_report_is_logged_once_and_without_credentials(caplog):
     assert "hunter2" not in str(list_off())
 
 
-def test_only_a_missing_need_is_reported():
+def test_feature_is_reported_as_off_only_if_the_engine_lacks_a_name_that_it_needs():
     assert check_needs(STORE, [Need("json:loads", "")])
     report_on(STORE)
     assert find_journal() is None

@@ -88,7 +88,7 @@ def test_operator_call_that_waits_for_a_hung_scheduler_does_not_hide_it(run):
     assert run(instance.list_failures(hang()))[0] <= 1.2 * LIMIT
 
 
-def test_long_steps_are_no_hang(run):
+def test_long_steps_are_not_reported_as_a_hang(run):
     instance = Instance()
 
     async def prefill():
@@ -98,7 +98,7 @@ def test_long_steps_are_no_hang(run):
     assert not run(instance.list_failures(prefill()))
 
 
-def test_start_up_is_no_hang(run):
+def test_slow_start_up_is_not_reported_as_a_hang(run):
     instance = Instance()
 
     async def start():

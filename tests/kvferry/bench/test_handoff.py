@@ -91,14 +91,14 @@ def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):
     assert ("NO PAYLOAD MOVED" in output, "busy-polls" in output, "target" in output.lower()) == (True, True, False)
 
 
-def test_targets_field_uses_the_worse_model_and_sidecar():
+def test_benchmark_verdicts_use_the_worst_model_and_sidecar():
     row = Row("llama-70b-tp8", "tcp", 64 << 20, 3.8, 4.0, {"kvferry": 4.0}, 2.0, 0.5, (150, 90), (1, 2), (1, 1), (1, 1), {})
     rows = [row, replace(row, model="deepseek-mla", sequential_gbps=2.0), replace(row, path="noop", raw_gbps={}, notify_ms=1.5)]
     verdicts = [(0.5, False), (1.0, True), (0.5, True), (1.5, False), (90, False), (2, True)]
     assert [(target.value, target.is_met) for target in check_targets(64 << 20, rows)] == verdicts
 
 
-def test_baseline_supplies_everything_but_the_drivers(tmp_path):
+def test_baseline_run_imports_the_old_checkout_except_for_the_benchmark_drivers(tmp_path):
     package = tmp_path / "checkout/kvferry"
     (package / "bench/handoff/drivers").mkdir(parents=True)
     for name in ("__init__", "bench/__init__", "bench/handoff/__init__", "bench/handoff/noop", "bench/handoff/drivers/meter"):

@@ -8,7 +8,7 @@ from kvferry.cli import main
 
 
 @pytest.mark.slow
-def test_every_size_stores_and_hits(capsys):
+def test_index_benchmark_times_stores_and_hits_for_each_tp_size(capsys):
     assert (
         main(
             [

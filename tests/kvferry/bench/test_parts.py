@@ -85,7 +85,7 @@ def test_regions_hold_a_transfer_in_each_half_in_whole_pages(total: int, sizes: 
     assert all(half % size == 0 for size in sizes)
 
 
-def test_everything_covers_both_halves_once() -> None:
+def test_warm_up_touches_each_page_of_the_region_once() -> None:
     for op in Op:
         batches = Warmup(op, REGION, SIZE).pages()
         remote = np.concatenate([batch.remote for batch in batches])
@@ -181,7 +181,7 @@ def test_a_pair_transfers_both_ways_and_reports_its_time(regions: Regions, tmp_p
         pair.close()
 
 
-def test_a_pair_is_suspended_outside_its_turn(regions: Regions, tmp_path: FilePath) -> None:
+def test_benchmark_processes_are_suspended_while_another_contender_runs(regions: Regions, tmp_path: FilePath) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     try:
         pids = [child.pid for child in pair._children]
@@ -255,7 +255,7 @@ def test_recommended_streams_are_the_fewest_near_the_best_for_each_size() -> Non
     assert recommend_streams([*rows, row("kvferry", "read", 9.0, 0.1, 5.0)]) == {"rdma": {4096: 2, 65536: 1}}
 
 
-def test_a_row_has_medians() -> None:
+def test_result_row_reports_the_medians_of_its_samples() -> None:
     samples = [
         Sample(10**9, seconds, cpu, peak, 1.0) for seconds, cpu, peak in ((1.0, 3.0, 7.0), (0.5, 1.0, 9.0), (0.1, 2.0, 8.0))
     ]

@@ -21,7 +21,7 @@ A = Namespace("a")
 B = Namespace("b")
 
 
-def test_each_guess_differs_in_one_thing() -> None:
+def test_each_candidate_miss_cause_changes_one_of_namespace_model_and_layout() -> None:
     newer = replace(OURS, fingerprint=replace(OURS.fingerprint, revision="r2"))
     larger = replace(OURS, layout=replace(OURS.layout, block_tokens=32))
     found = guesses(A, OURS, {A, B}, [OURS, newer, larger, newer])
@@ -34,7 +34,7 @@ def test_each_guess_differs_in_one_thing() -> None:
     assert "r2" in found[1].detail
 
 
-def test_only_what_was_never_stored_has_another_reason_and_only_as_far_as_it_was_seen() -> None:
+def test_never_stored_blocks_get_a_new_miss_cause_only_where_a_variant_was_found() -> None:
     parts = (
         LookupPart(0, 2),
         LookupPart(2, 1, MissReason.EVICTED, "", 3.0),
@@ -49,7 +49,7 @@ def test_only_what_was_never_stored_has_another_reason_and_only_as_far_as_it_was
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.sampled_from([None, *MissReason])), max_size=5), st.integers(0, 300))
-def test_no_block_is_lost_or_told_twice(fates: list[tuple[int, MissReason | None]], tokens: int) -> None:
+def test_refined_miss_causes_cover_each_block_exactly_once(fates: list[tuple[int, MissReason | None]], tokens: int) -> None:
     parts = []
     first = 0
     for blocks, missed in fates:

@@ -290,7 +290,7 @@ def test_rdma_that_is_required_and_missing_prevents_serving(
     ],
     ids=["unusable", "mistyped", "TCP accepted", "down", "EFA"],
 )
-def test_tcp_beside_an_active_port_fails(device, flags, status, tmp_path, monkeypatch, capsys):
+def test_check_fails_if_tcp_is_used_although_an_rdma_port_is_active(device, flags, status, tmp_path, monkeypatch, capsys):
     add_device(tmp_path, "absent_0", {0: ("10.0.1.1", "RoCE v2", "eth1")}, **device)
     monkeypatch.setattr(rdma, "discover", lambda root: discover(tmp_path))
     found_status, found = run_json(capsys, *flags)

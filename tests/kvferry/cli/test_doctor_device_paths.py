@@ -48,7 +48,7 @@ def make_outcomes(*results, engine=Engine.VLLM):
         ((Fault.UNAVAILABLE, 40, 30), None, "needs the staged path"),
     ],
 )
-def test_recommendation(results, setting, why):
+def test_recommended_device_path_follows_the_measured_outcomes(results, setting, why):
     row = recommend(make_outcomes(*results))
     assert row.data.get("device_path") == setting
     assert why in row.why

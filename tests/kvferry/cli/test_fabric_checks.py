@@ -96,7 +96,7 @@ def test_pfc_must_cover_the_priority_of_kv_traffic(examine, dcb, traffic_class, 
 
 
 @pytest.mark.parametrize(("hidden", "num_rows"), [(ETH, 3), (f"{ETH}/ecn", 2), (NIC, 2)])
-def test_pod_cannot_tell(examine, tmp_path, hidden, num_rows):
+def test_fabric_checks_report_unknown_if_the_pod_hides_their_sysfs_files(examine, tmp_path, hidden, num_rows):
     shutil.rmtree(tmp_path / hidden)
     assert [row[:20] for row in examine({}, dcb=None)] == ["unknown: cannot tell"] * num_rows
 

@@ -4,7 +4,7 @@ from kvferry.common.backoff import compute_delay, double_delay
 from kvferry.launch.restart import RestartPolicy
 
 
-def test_both_forms_double_up_to_the_limit():
+def test_backoff_delay_doubles_up_to_its_limit():
     expected = [0.5, 1, 2, 4, 5, 5]
     assert [compute_delay(count, 0.5, 5) for count in range(1, 7)] == expected
     assert [double_delay(previous, 0.5, 5) for previous in [0, *expected[:-1]]] == expected

@@ -24,7 +24,7 @@ def test_memfd_works_without_the_standard_function(monkeypatch):
         create_memfd("x" * 300)
 
 
-def test_no_other_module_uses_the_optional_names():
+def test_only_the_memfd_module_uses_os_functions_that_some_pythons_lack():
     root = Path(__file__).parents[3]
     pattern = re.compile(r"os\.(memfd_create|MFD_|pidfd_open)|fcntl\.F_\w*SEAL")
     sources = (path for name in ("kvferry", "kvstore", "router", "transfer", "workers") for path in (root / name).rglob("*.py"))

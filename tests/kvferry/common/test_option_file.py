@@ -50,7 +50,7 @@ def test_file_accepts_ordinary_spellings(load, encoding):
     assert config.prefill == ("http://a:1", "http://b:2")
 
 
-def test_required_options_and_a_table_named_like_an_option(load):
+def test_file_supplies_required_options_even_if_a_table_has_an_options_name(load):
     assert load("worker", 'role = "decode"\nsocket-dir = "/run/kv"').socket_dir == Path("/run/kv")
     config = load("drain", '[router]\nport = 1\n[drain]\nrouter = "r:1"\nnodes = ["a", "b"]')
     assert (config.router, config.nodes) == ("http://r:1", ("a", "b"))

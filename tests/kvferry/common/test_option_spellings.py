@@ -133,7 +133,7 @@ def test_vllm_router_tolerates_the_daemons_directory_variable():
     assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
 
 
-def test_require_core_zero_is_false():
+def test_require_core_variable_set_to_zero_does_not_require_the_core():
     assert native_required({"KVFERRY_REQUIRE_CORE": "0"}) is False
 
 

@@ -130,7 +130,7 @@ def test_certs_rejects_invalid_options(tmp_path, flag):
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
-def test_client_only_rsa_certificate_from_an_openssl_intermediate(tmp_path):
+def test_openssl_client_certificate_is_accepted_for_clients_but_not_for_servers(tmp_path):
     def issue(name, key, *flags):
         command = f"openssl req -x509 -nodes -newkey {key} -subj /CN={name} -keyout {name}.key -out {name}.crt".split()
         subprocess.run([*command, "-config", os.devnull, *flags], cwd=tmp_path, check=True, capture_output=True)

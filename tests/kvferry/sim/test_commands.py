@@ -78,7 +78,7 @@ def test_comparison_is_reproducible_and_labels_reimplementations(sim):
         ("compare --scenarios=good --policies=dynamo,joint", "by round", "dynamo*"),
     ],
 )
-def test_tables_and_charts(flags, printed, drawn, tmp_path, capsys):
+def test_sim_commands_print_tables_and_draw_charts(flags, printed, drawn, tmp_path, capsys):
     assert main(["sim", *flags.split(), "--requests=20", f"--plot={tmp_path}/chart.svg"]) == 0
     assert printed in capsys.readouterr().out
     assert drawn in (tmp_path / "chart.svg").read_text()

@@ -32,7 +32,7 @@ SPEC = build_cluster(CONFIG, 2, 2, 0)
         ("mooncake", 6000, 0.5, (1, 1)),
     ],
 )
-def test_rule_weighs_a_hit_against_a_queue(policy, num_queued, hit, pair):
+def test_routing_policy_weighs_a_cache_hit_against_the_queue_length(policy, num_queued, hit, pair):
     scheduler = Simulation(SPEC, build_routing(CONFIG, policy, 0)).scheduler
     for length, hits in ((num_queued, {}), (10_000, {"prefill-0": hit})):
         flight = scheduler.place(

@@ -245,7 +245,9 @@ async def test_a_listing_reads_only_the_nodes_that_have_changed(fresh: Opened, k
 
 
 @in_redis
-async def test_announcements_share_a_round_trip_but_no_cancellation(fresh: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_announcements_share_a_round_trip_but_are_cancelled_separately(
+    fresh: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = AsyncMock(wraps=fresh.other._link.run)
     monkeypatch.setattr(fresh.other._link, "run", run)
     await asyncio.gather(*(fresh.other.announce(each, 600) for each in (A, B)))
@@ -258,7 +260,7 @@ async def test_announcements_share_a_round_trip_but_no_cancellation(fresh: Opene
 
 
 @in_redis
-async def test_listings_follow_all_releases_and_losses(
+async def test_node_listing_stays_correct_with_mixed_releases_and_data_loss(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], run_seed: int
 ) -> None:
     random = Random(run_seed)
@@ -306,7 +308,7 @@ async def test_forgetting_a_store_reads_no_other_blocks(
 
 @in_redis
 @pytest.mark.parametrize("earlier_release", ["wrote", "cleaned", "absent"])
-async def test_a_store_is_forgotten_whole_beside_an_earlier_release(
+async def test_departed_stores_entries_are_all_removed_even_beside_an_earlier_release(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch, earlier_release: str
 ) -> None:
     monkeypatch.setattr(redis_placements, "_CLEANING_MS", 1)

@@ -92,7 +92,9 @@ async def test_one_timeout_drops_all_connections_to_a_silent_primary(service: Se
     await service.assert_recovered()
 
 
-async def test_a_former_primary_that_accepts_writes_is_left(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_leaves_a_former_redis_primary_that_still_accepts_writes(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(redis_link, "_ADDRESS_CHECK_SECONDS", 0.0)
     client = service.sidecar._link._client
     await service.sidecar.nodes()

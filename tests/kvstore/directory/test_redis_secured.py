@@ -140,6 +140,6 @@ async def test_rotation_fails_no_call(deployment):
     ("url", "message"),
     [("redis://h?password_file=/no/such", "cannot read password_file: No such"), ("redis://:p@h?password_file=/f", "both")],
 )
-def test_invalid_password_files(url, message):
+def test_invalid_password_files_are_refused(url, message):
     with pytest.raises(ConfigError, match=message):
         RedisLink(url)

@@ -102,7 +102,7 @@ def test_formats_share_the_space_and_the_least_recently_used_one_shrinks_first(t
     assert list(tmp_path.iterdir()) == [paths["c"]]
 
 
-def test_a_lower_limit_is_taken_from_inactive_formats_first(tmp_path: Path) -> None:
+def test_lowering_the_disk_limit_shrinks_inactive_formats_first(tmp_path: Path) -> None:
     for revision in "ab":
         with open_format([tmp_path], revision) as files:
             write_blocks(files, range(4))

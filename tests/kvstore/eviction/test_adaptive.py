@@ -85,7 +85,7 @@ def test_a_new_class_learns_from_those_that_share_a_feature():
     assert lasting > 5 * once
 
 
-def test_a_gradual_fit_ends_with_the_same_values():
+def test_incremental_fit_of_the_reuse_model_equals_a_full_fit():
     at_once = ReuseModel((1, 2, 2))
     gradual = ReuseModel((1, 2, 2))
     gradual.is_gradual = True
@@ -106,7 +106,7 @@ def test_learns_from_a_trace_without_times():
     )
 
 
-def test_follows_a_workload_that_reverses():
+def test_eviction_policy_adapts_when_the_reuse_pattern_reverses():
     first = generate_sessions(1, 0, 600, lasting=6, once=20)
     second = generate_sessions(2, 700, 600, lasting=20, once=6)
     hits, by_lru = (
@@ -151,7 +151,7 @@ def count_hits_behind_an_engine(trace, eviction, num_blocks, num_engine_blocks):
     return hits
 
 
-def test_learns_although_the_engine_hides_the_quick_turns():
+def test_eviction_policy_learns_even_if_the_engines_cache_absorbs_quick_turns():
     """Each turn has a follow-up that the engine serves but for its new block, before the pause that only the store bridges."""
     turns = generate_sessions(1, 0, 400, lasting=20, once=60)
     names = [request.keys[0].split(b"/")[0].decode() for request in turns]
@@ -167,7 +167,7 @@ def test_learns_although_the_engine_hides_the_quick_turns():
 
 
 @pytest.mark.parametrize("num_needed", [1, 2, 3, 6])
-def test_a_prefix_outlasts_its_tail(num_needed):
+def test_prefix_is_evicted_after_its_window_and_state_blocks(num_needed):
     pool = BlockPool(8, policy_of(Eviction.ADAPTIVE, 8, 0))
     keys = make_keys("prefix", 6)
     tail = tuple(map(mark_tail, make_keys("t", 2)))

@@ -97,7 +97,7 @@ def a_run() -> tuple[bytes, list[BlockKey]]:
 
 
 @given(data=st.data())
-def test_only_an_unchanged_run_is_intact(data: st.DataObject) -> None:
+def test_object_fails_verification_after_any_change(data: st.DataObject) -> None:
     written, keys = a_run()
     assert is_intact(np.frombuffer(written, np.uint8), keys, LAYOUT.block_bytes)
     changed = bytearray(written)

@@ -16,7 +16,7 @@ HEADS = [bytes([number]) * 8 + b"mark" + bytes(4) for number in range(3)]
 
 
 @pytest.mark.parametrize("capacity", [1, 7, 64, 4096])
-def test_log_knows_every_change_above_its_horizon(capacity, run_seed):
+def test_change_log_has_every_change_newer_than_the_last_one_it_dropped(capacity, run_seed):
     random = Random(run_seed)
     heads = [random.choice((bytes(8), random.randbytes(8))) + random.randbytes(8) for _ in range(40)]
     log = ChangeLog(capacity)
@@ -35,7 +35,7 @@ def test_log_knows_every_change_above_its_horizon(capacity, run_seed):
     assert bool(log.horizon) == (log.start > 1)
 
 
-def test_later_floor_cannot_spare_what_an_earlier_one_removed():
+def test_later_remove_all_cannot_spare_a_value_that_an_earlier_one_removed():
     issued = [
         Floor(MARKED, 10, KEPT.pack(HEADS[0], 0)),
         Floor(MARKED, 20, KEPT.pack(HEADS[0], 0) + KEPT.pack(HEADS[1], 0) + KEPT.pack(HEADS[2], 0)),

@@ -87,7 +87,7 @@ def test_a_key_that_repeats_one_of_a_segment_is_refused(repeated, num_missing):
         pool.lease("reader", keys[: 128 + num_missing] + keys[repeated], 1.0, 0.0)
 
 
-def test_conversations_that_branch_within_a_segment_are_matched_behind_it():
+def test_prefix_lookup_is_correct_for_conversations_that_diverge_within_a_cached_segment():
     pool = BlockPool(2000)
     chains = [make_keys([0] * 100 + [number] * 540) for number in (1, 2)]
     for keys in chains * 2:
@@ -97,7 +97,7 @@ def test_conversations_that_branch_within_a_segment_are_matched_behind_it():
     assert searched.call_count == 1
 
 
-def test_a_lease_on_another_prefix_is_not_taken_over():
+def test_lease_cannot_be_extended_to_a_different_prefix():
     pool = BlockPool(10)
     one = make_keys([0, 1])
     other = make_keys([0, 2])

@@ -259,7 +259,7 @@ def test_quarantine_holds_blocks_until_it_is_lifted() -> None:
         pool.release_quarantine(A)
 
 
-def test_owners_expire_in_deadline_order_unless_they_are_bound() -> None:
+def test_holds_expire_in_deadline_order_unless_a_worker_has_adopted_them() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 1, 2.0, 0)
     pool.acquire(B, [], 1, 1.0, 0)
@@ -761,7 +761,7 @@ def test_cyclic_keys_cause_no_hang() -> None:
 
 
 @pytest.mark.parametrize("step", ["release", "expire", "quarantine", "extend", "seal", "slots", "holdings", "acquire", "quotas"])
-def test_a_claim_is_consistent_whichever_call_sees_it_first(step: str) -> None:
+def test_engine_allocated_blocks_appear_as_held_to_every_pool_operation(step: str) -> None:
     pool = BlockPool(4)
     owner = OwnerId("claim")
     blocks = (BlockId(2), BlockId(0))

@@ -49,7 +49,7 @@ def test_pinned_blocks_hit_and_deleted_ones_miss_at_every_size():
     assert predict(pool) == dict.fromkeys((0.25, 0.5, 1, 2, 4), 0.5)
 
 
-def test_old_lookups_fade():
+def test_old_lookups_lose_their_weight_in_the_predicted_hit_ratio():
     pool = BlockPool(16)
     for number in range(50):
         look_up(pool, make_keys(number, 4))

@@ -186,7 +186,7 @@ async def test_prefix_listings_are_paged_sorted_and_reach_their_clients(tmp_path
         assert "a has drained" in capsys.readouterr().out
 
 
-async def test_access_rules_and_status_codes(tmp_path):
+async def test_admin_api_enforces_roles_and_returns_the_right_status_codes(tmp_path):
     (keys := tmp_path / "keys.toml").write_text(
         "".join(f'[[keys]]\nname="{r}"\nkey="{r}"\nrole="{r}"\n' for r in ("user", "viewer"))
     )

@@ -91,7 +91,7 @@ def test_savings_survive_restarts_and_are_priced_once_prefill_is_timed():
         ("d", [("decode", 0, 7)], [("prefill", 0, 4), ("decode", 4, 7)]),
     ],
 )
-def test_stages_start_with_their_work(prefill, spans, expected):
+def test_request_stages_are_shown_from_when_their_work_really_starts(prefill, spans, expected):
     log = RequestLog()
     pair = Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
     log.add(

@@ -8,7 +8,7 @@ from kvferry.router.admin.savings import Savings
 from kvferry.router.fleet.engine_cache import PromptTotals
 
 
-def test_each_hit_counts_once_however_the_estimate_moves(run_seed):
+def test_savings_count_each_hit_once_even_if_the_prefill_estimate_changes(run_seed):
     rng = random.Random(run_seed)
     savings = Savings(Metrics())
     num_hit = 0

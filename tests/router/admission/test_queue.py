@@ -35,7 +35,7 @@ def test_backlogged_tenants_get_tokens_by_weight_whatever_their_prompt_sizes(see
         assert max(shares) - min(shares) <= 5000
 
 
-def test_a_tenant_with_one_request_at_a_time_still_pays_for_it():
+def test_tenant_with_one_request_at_a_time_is_still_charged_for_its_tokens():
     queue = TenantQueue({})
     served = Counter()
     for _ in range(500):

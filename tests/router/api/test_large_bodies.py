@@ -149,7 +149,7 @@ def test_long_pieces_are_sent_without_a_copy():
     assert middle.obj is buffer
 
 
-async def test_large_events_are_folded_and_their_parts_freed_once_sent():
+async def test_large_event_fields_are_set_aside_then_restored_and_freed_when_sent():
     large = json.dumps({"items": list(range(100_000)), "text": "a" * 1000}).encode()
     folds = Folds()
     events = b"data: {}\n\nevent: done\ndata: %b\n\n: ping\n\ndata: %b\n\ndata: [DONE]\n\n" % (large, large)

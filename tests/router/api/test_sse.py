@@ -20,7 +20,7 @@ def read(parts):
     return [batch for part in parts if (pieces := reader.feed(part)) for batch in normalize(pieces)]
 
 
-def test_any_bytes_in_any_parts_give_the_standards_events(run_seed):
+def test_events_are_parsed_per_the_sse_standard_however_the_bytes_are_split(run_seed):
     num_events = 0
     for seed in range(run_seed, run_seed + 3000):
         rng = Random(seed)

@@ -45,14 +45,14 @@ async def check(*served, **options):
 
 
 @pytest.mark.parametrize(("error", "outcome"), [(DeadlineExceededError("busy"), "untested"), (ProtocolError("no key"), "wrong")])
-async def test_finding_needs_the_witness_unless_that_cannot_be_audited(error, outcome):
+async def test_finding_needs_confirmation_by_a_second_instance_unless_that_cannot_be_audited(error, outcome):
     decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))
     audit = await check(Served(FakeTarget("prefill", error), sketch(OTHER_KV)), decode)
     assert (audit.verdict.outcome, bool(audit.finding)) == (outcome, outcome == "wrong")
 
 
 @pytest.mark.parametrize("wants_second_opinion", [False, True])
-async def test_sglang_prefill_instance_that_agrees_only_with_itself(wants_second_opinion):
+async def test_second_opinion_exposes_an_sglang_prefill_instance_that_computes_different_kv(wants_second_opinion):
     prefill = Served(FakeTarget("prefill", sketch(OTHER_KV), is_sglang=True), sketch(OTHER_KV))
     decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(OTHER_KV, 32))
     peer = FakeTarget("peer", sketch(KV), is_sglang=True)

@@ -36,7 +36,7 @@ def test_healthy_kv_is_right_at_any_size(shape, count, rounding):
         assert (verdict.outcome, verdict.num_recomputed) == (Outcome.RIGHT, np.prod(shape))
 
 
-def test_noise_is_measured_between_instances_that_repeat_themselves_exactly():
+def test_noise_is_measured_across_instances_if_each_is_deterministic_by_itself():
     kv = draw_kv(0, (24, 16, 1))
     served, reference, witness = (compute(kv, seed, 0.4) for seed in range(3))
     references = [split(reference)] * 2
@@ -107,7 +107,7 @@ def test_erratic_engine_is_not_tested():
     assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
 
 
-def test_fault_that_depends_on_the_witness_chunks_is_not_taken_for_noise():
+def test_fault_shared_by_one_reference_instance_is_not_mistaken_for_noise():
     served, other = (compute(KV, seed) for seed in (0, 3))
     served[:, 2:] = draw_kv(8, KV.shape[:3])[:, 2:]
     other[:, 1:] = draw_kv(9, KV.shape[:3])[:, 1:]
@@ -122,7 +122,7 @@ def test_only_common_pages_count_as_compared():
     assert judge(split(KV), [split(KV, tensor="keys")]).outcome is Outcome.UNTESTED
 
 
-def test_number_formats_set_the_least_noise():
+def test_dtypes_determine_the_minimum_noise_tolerance():
     assert choose_rounding({"dtype": "torch.bfloat16", "cache_dtype": "auto"}) == ROUNDING_16_BITS
     assert choose_rounding({"dtype": "bfloat16", "kv_cache_dtype": "fp8_e4m3"}) == ROUNDING_FP8_KV
     assert choose_rounding(FP8) == choose_rounding({"dtype": "auto"}) == ROUNDING_FP8

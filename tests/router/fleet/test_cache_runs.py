@@ -149,7 +149,7 @@ def test_router_needs_less_than_a_byte_per_cached_token(page_tokens):
     assert num_bytes < 64_000
 
 
-def test_full_reports_are_published_but_not_counted_as_copies(monkeypatch):
+def test_repeated_cache_reports_are_published_but_not_counted_as_extra_copies(monkeypatch):
     model = Model(2)
     stored = model.store([1, 2, 3, 4])
     queue = [stored]
@@ -227,7 +227,7 @@ async def test_repeated_events_leave_no_blocks_behind():
     assert not search([1, 2, 3, 4], a=instance).num_cached
 
 
-async def test_hit_ends_at_a_hole():
+async def test_prefix_hit_ends_at_the_first_missing_block():
     model = Model(2)
     instance = create_instance()
     tokens = list(range(600))

@@ -10,7 +10,7 @@ from kvferry.router.admin.node_metrics import NodeMetrics
 from kvferry.router.collector import FullCollections, collect_garbage
 
 
-def test_a_full_collection_needs_large_or_lasting_growth() -> None:
+def test_full_garbage_collection_runs_only_after_large_or_lasting_heap_growth() -> None:
     full = FullCollections(1000, now=0)
     assert not any(full.is_due(1200 if now % 30 else 1000, now) for now in range(3601))
     assert full.is_due(1300, now=3601)
@@ -18,7 +18,7 @@ def test_a_full_collection_needs_large_or_lasting_growth() -> None:
     assert full.is_due(1150, now=7200)
 
 
-async def test_python_starts_no_full_collection_meanwhile() -> None:
+async def test_automatic_full_garbage_collections_are_suppressed() -> None:
     thresholds = gc.get_threshold()
     collecting = asyncio.create_task(collect_garbage())
     await asyncio.sleep(0)

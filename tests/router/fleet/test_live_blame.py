@@ -34,7 +34,7 @@ def count_asked(servers):
 
 @pytest.mark.parametrize("fields", [{}, {"stream": True}, {"n": 2}])
 @pytest.mark.parametrize("size", [1, 3])
-async def test_an_engine_error_that_follows_the_request_is_passed_on(size, fields):
+async def test_engine_error_that_recurs_on_a_second_instance_is_returned_to_the_client(size, fields):
     servers = [{"message": f"cannot open {CRASHES[0]}"}] * size
     async with vllm_cluster(servers, servers) as router:
         response = await router.ask(prompt=INVALID, **fields)
@@ -61,7 +61,7 @@ async def test_an_operators_abort_is_passed_on(paused):
 
 
 @pytest.mark.parametrize("message", CRASHES)
-async def test_a_request_that_survived_its_prefill_outlives_one_crash(message):
+async def test_request_is_retried_after_one_decode_crash_but_not_after_a_second(message):
     async with vllm_cluster(decode=[{"message": message}] * 3) as router:
         for server in router.decode:
             server.hold = asyncio.Event()

@@ -107,7 +107,7 @@ def test_a_port_that_stays_busy_returns_to_routine_probes():
 
 
 @pytest.mark.slow
-def test_repeats_on_a_busy_fleet_do_not_delay_an_incident():
+def test_repeated_probes_on_a_busy_fleet_do_not_delay_fault_detection():
     def measure_delay(effects):
         fabric = plant(effects | {("n7", None, None): {"bytes_per_second": RATE / 5, "cross_bytes_per_second": 0}}, names, 0)
         return next(seconds for seconds in range(120) if ("sender", "n7", None) in list_open(fabric.run(1).tracker))
@@ -160,7 +160,7 @@ def test_a_slow_fabric_is_one_incident_and_steers_nothing():
         ("unknown", {"bytes_per_second": RATE / 5, "counters": GAPS, "sender_load": PortLoad(), "receiver_load": LOSSY}),
     ],
 )
-def test_counters_give_the_cause(cause, fields):
+def test_port_counters_identify_the_cause_of_a_link_fault(cause, fields):
     tracker = plant({("a", None, None): fields}).tracker
     [incident] = tracker.incidents.open.values()
     assert (tracker.health.get_factor("b", "a") < 1) == (cause in ("loss", "flapping"))
@@ -271,7 +271,7 @@ def test_a_released_sidecar_is_polled_once_and_not_sampled():
     assert (fabric.run(60).num_polls["f"], {each.peer for each in fabric.probes["a"]}) == (1, set("bcde"))
 
 
-def test_sharing_explains_slow_transfers():
+def test_transfers_that_share_a_sender_or_receiver_are_not_reported_as_slow():
     screen = TrafficScreen()
 
     def send(now, seconds, *pairs):

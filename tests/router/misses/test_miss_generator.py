@@ -58,7 +58,7 @@ def test_tenant_sees_the_same_whether_or_not_another_has_sent_its_prompt(seed):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_batches_change_no_cause(seed):
+def test_attributing_misses_in_batches_gives_the_same_causes(seed):
     world = World(seed)
     unbatched = World(seed)
     world.tracking.flushes = False

@@ -126,7 +126,7 @@ def as_block(message):
 
 @pytest.mark.parametrize("path", [CHAT, MESSAGES])
 @pytest.mark.parametrize("role", ["system", "user"])
-def test_string_that_was_a_block_with_a_cache_hint_does_not_hide_an_eviction(path, role):
+def test_eviction_is_detected_even_if_a_content_block_is_resent_as_a_string(path, role):
     instance = Instance()
     first = {"role": role, "content": write(3000)}
     instance.send({"messages": [as_block(first)]}, 3000, 0, path)
@@ -179,7 +179,7 @@ def test_billing_header_in_a_chat_is_dropped_up_to_the_end_of_its_line(is_joined
     ("fields", "kind"),
     [({"role": "tool", "tool_call_id": f"chatcmpl-tool-{'0' * 32}"}, "text"), ({"role": "user"}, "input_text")],
 )
-def test_single_block_equals_its_string(fields, kind):
+def test_single_text_block_hashes_like_the_same_plain_string(fields, kind):
     contents = "Hello", [{"type": kind, "text": "Hello"}], [{"text": "Hello", "type": kind}]
     assert len({split({"input": [fields | {"content": each}]}).pack_hashes() for each in contents}) == 1
 
@@ -225,7 +225,7 @@ def test_prefix_that_is_still_being_computed_is_a_not_ready_miss():
     assert instance.send(chat(write(3000), "two"), 3010, 0)[0] is Cause.NOT_READY
 
 
-def test_what_an_earlier_request_does_before_the_batch_is_attributed_changes_nothing():
+def test_miss_cause_reflects_the_state_at_request_time_despite_batching():
     instance = Instance()
     instance.tracking.flushes = False
     finish_earlier = instance.dispatch(chat(write(3000), "one"))
@@ -261,7 +261,7 @@ def test_stored_conversation_is_part_of_the_prompt():
         ({"text": {"verbosity": "low"}}, "verbosity_changed"),
     ],
 )
-def test_option_is_a_reason_only_if_it_has_cost_a_hit(field, reason):
+def test_changed_option_is_reported_as_a_miss_reason_only_if_the_cache_missed(field, reason):
     instance = Instance()
     body = {"input": write(1000), "prompt_cache_options": {"comparison_response_id": "r1"}}
     instance.send(body, 1000, 0, RESPONSES, {"id": "r1"})
@@ -321,7 +321,7 @@ FIELDS = ["messages", "input", "prompt", "text", "tools", "system", "reasoning",
 
 
 @given(st.lists(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=4), max_size=4), st.data())
-def test_any_body_and_any_counts_add_up(bodies, data):
+def test_attributed_misses_add_up_to_the_uncached_tokens_for_any_request(bodies, data):
     instance = Instance()
     path = data.draw(st.sampled_from([CHAT, MESSAGES, RESPONSES]))
     for body in bodies * 2:

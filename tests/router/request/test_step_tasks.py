@@ -60,7 +60,7 @@ async def test_a_step_that_is_cancelled_before_it_begins_never_runs():
     assert await request.settle() == [Part.PREFILL]
 
 
-async def test_a_step_can_be_followed_by_one_of_the_same_part():
+async def test_step_can_start_another_step_of_the_same_kind():
     request = Request()
     request.start(Part.CHOICE, lambda: request.start(Part.CHOICE, waits=True))
     await request.settle()
@@ -68,7 +68,7 @@ async def test_a_step_can_be_followed_by_one_of_the_same_part():
     assert await request.settle() == [Part.CHOICE, Part.CHOICE, ("cancelled", Part.CHOICE)]
 
 
-async def test_a_cancelled_step_reports_nothing_even_if_its_part_runs_again():
+async def test_cancelled_step_reports_nothing_even_if_it_is_restarted():
     request = Request()
     request.start(Part.DECODE, request.log.clear, waits=True)
     await request.settle()

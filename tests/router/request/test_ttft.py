@@ -95,7 +95,7 @@ def test_malformed_header_is_ignored(value):
         (b"{}", True),
     ],
 )
-def test_only_a_bare_role_is_no_token(delta, expected):
+def test_only_a_delta_with_nothing_but_a_role_does_not_count_as_a_token(delta, expected):
     assert has_token(b'data: {"choices":[{"delta":%b}]}\n\n' % delta) is expected
 
 
@@ -135,7 +135,7 @@ def test_fastokens_is_advised_only_where_it_helps(num_requests, tokenize_seconds
     assert len(series.sample(0, now=1009).advice) == num_advice
 
 
-def test_slow_paths_are_those_of_the_window():
+def test_slow_path_counts_cover_only_the_requested_time_window():
     series = TimeSeries(started=0)
     metrics = Metrics()
     reader = SlowPathReader(metrics, {})

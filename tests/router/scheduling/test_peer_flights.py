@@ -55,7 +55,7 @@ def describe(scheduler, now):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_mirror_has_the_senders_load_and_estimates_after_reports_in_any_order(seed):
+def test_router_mirrors_a_peers_load_and_estimates_after_reports_in_any_order(seed):
     rng = Random(seed)
     routers = Routers()
     flights = []
@@ -75,7 +75,7 @@ def test_mirror_has_the_senders_load_and_estimates_after_reports_in_any_order(se
 
 
 @pytest.mark.parametrize("fault", ["gap", "delay", "silence"])
-def test_flights_are_dropped_if_their_end_could_be_missed(fault):
+def test_peers_requests_are_dropped_from_the_load_if_their_end_could_be_missed(fault):
     routers = Routers()
     routers.place(0)
     routers.mirror.apply(routers.deliver(0), 1024)
@@ -94,7 +94,7 @@ def test_flights_are_dropped_if_their_end_could_be_missed(fault):
     assert routers.count_mirrored() == 1
 
 
-def test_flights_beyond_the_rate_limit_count_through_the_engines_reports():
+def test_peer_requests_beyond_the_rate_limit_are_counted_from_engine_reports():
     routers = Routers()
     for _ in range(1000):
         routers.place(0)
@@ -108,7 +108,7 @@ def read_pressure(scheduler, now, others=None):
     return measure_pressure(scheduler, Controller(scheduler, Limits()), now, others)["simulated"]
 
 
-def test_pressure_is_one_routers_although_only_one_of_two_mirrors_the_other():
+def test_two_routers_report_the_pressure_of_one_even_if_mirroring_is_one_way():
     routers = Routers()
     single = Scheduler(_register(SPEC))
     for name in SPEC.decodes:
@@ -123,7 +123,7 @@ def test_pressure_is_one_routers_although_only_one_of_two_mirrors_the_other():
     assert read_pressure(routers.sender, 0, others) == pytest.approx(read_pressure(single, 0))
 
 
-def test_dropped_flights_count_until_their_engine_reports_again():
+def test_dropped_peer_requests_still_count_until_their_engine_reports_again():
     routers = Routers()
     name = routers.place(0).pair.decode.name
     routers.receiver.registry.records[name].backlog.used_tokens = 0

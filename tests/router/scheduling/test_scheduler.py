@@ -186,7 +186,7 @@ def test_no_prefill_queue_is_long_enough_to_outweigh_the_tpot_bound():
 
 
 @pytest.mark.parametrize(("age", "is_local"), [(0.1, False), (0.7, True)])
-def test_local_prefill_spares_a_response_that_could_end_before_it_makes_up_for_the_stall(age, is_local):
+def test_local_prefill_is_avoided_if_its_stall_could_break_a_short_responses_tpot(age, is_local):
     """Responses end after 10 or 49 steps of 20 ms. A stall of 0.95 s leaves them within 50 ms only after 32 steps."""
     fleet = Fleet("p d", Joint(0.05)).train()
     for _ in range(32):
@@ -380,7 +380,7 @@ def test_inline_media_does_not_count_as_text():
 
 
 @each_policy
-def test_previews_spread_over_instances_and_place_nothing(policy):
+def test_placement_previews_spread_over_instances_and_add_no_load(policy):
     fleet = Fleet("p1 p2 p3 d1", policy)
     plans = []
     for _ in range(3):

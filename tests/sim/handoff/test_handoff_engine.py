@@ -114,7 +114,7 @@ def make_direct_plan(path, arrival_seconds, **prefill):
 
 
 @pytest.mark.parametrize(("rdma", "nixl"), [(Health.BREAKS, Health.ABSENT), (Health.ABSENT, Health.BREAKS)])
-def test_a_path_that_carries_only_the_pattern_from_one_of_two_sources_is_suspended(rdma, nixl):
+def test_direct_path_that_passes_its_test_but_fails_for_one_sources_kv_is_suspended(rdma, nixl):
     world = World(make_direct_plan(DevicePath.AUTO, 4.0, tp_size=2, rdma=rdma, nixl=nixl, bad_rank=0)).run()
     assert not world.violations
     assert sum(world.outcomes.values()) >= 10

@@ -51,7 +51,7 @@ def test_a_reader_in_batches_catches_up_with_a_changing_pool(seed, monkeypatch):
         assert step % 16 or position == pool.position
 
 
-def test_a_subclass_of_a_built_in_policy_decides():
+def test_subclass_of_a_built_in_eviction_policy_is_not_bypassed():
     class Newest(Lru):
         def evict(self, count):
             return [self._added.popitem()[0] for _ in range(count)]

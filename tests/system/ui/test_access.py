@@ -111,7 +111,7 @@ def test_bundle_is_compressed_and_revalidated(cluster):
     assert all(f"\n{name} " in notices for name in ("preact", "uplot"))
 
 
-def test_sign_in_warnings_empty_views_and_outage(browser, locked_router):
+def test_dashboard_handles_sign_in_warnings_empty_views_and_a_router_outage(browser, locked_router):
     url, process = locked_router
     with open_dashboard(browser, url, key=None) as ui:
         ui.expected_errors += ["status of 401", "status of 403"]

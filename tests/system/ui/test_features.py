@@ -31,7 +31,7 @@ def serve():
     loop.close()
 
 
-def test_cluster_view_lists_them_and_only_faults_are_warnings(browser, serve, tmp_path):
+def test_cluster_view_lists_disabled_features_and_warns_only_about_faults(browser, serve, tmp_path):
     rust = ReportingVllm({}, off=None, announced="", owner="vllm-frontend-rs")
     others = [ReportingVllm({}, off=[FeatureOff("audits", f"it has no key {MARKUP}", expected=True)]) for _ in range(4)]
     flags = [f"--decode={serve(rust)}", *(f"--prefill={serve(each)}" for each in others), f"--admin-key={ADMIN_KEY}"]

@@ -20,7 +20,7 @@ def test_probing_fills_the_matrix(ui):
     expect(cells).to_have_text([re.compile(r"[µm]s")] * 6)
 
 
-def test_a_faulty_port_is_a_stripe_with_evidence(ui, tmp_path):
+def test_faulty_port_is_highlighted_in_the_link_matrix_with_its_evidence(ui, tmp_path):
     names = [f"{role}-{index}" for role in ("prefill", "decode") for index in range(20)]
     fabric = ModelledFabric(names, rails=[f"mlx5_{index}/1" for index in range(8)]).run(45)
     fabric.effects = {

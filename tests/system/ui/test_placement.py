@@ -71,7 +71,7 @@ def test_migrate_copies_by_default_and_can_be_repeated(ui, cluster):
         ui.expect_cells(stored.holder, 8)
 
 
-def test_pin_unpin_and_evict(ui, cluster):
+def test_prefix_can_be_pinned_unpinned_and_evicted(ui, cluster):
     stored = cluster.store("pin", 5)
     ui.search(stored.prompt)
     ui.click("Evict")
@@ -107,7 +107,7 @@ def test_dragging_zooms_and_the_back_button_returns(ui, cluster):
     expect(ui.panel("Block map")).to_contain_text("Blocks 0\N{EN DASH}511 of 512")
 
 
-def test_keyboard_search_zoom_and_block_selection(ui, cluster):
+def test_search_zoom_and_block_selection_work_by_keyboard(ui, cluster):
     stored = cluster.store("keyboard", 3)
     keyboard = ui.page.keyboard
     ui.show("Cluster")

@@ -73,7 +73,7 @@ def test_request_shows_stages_routing_and_misses(ui, cluster):
     ui.expect_cells(stored.holder, 8)
 
 
-def test_holds_and_quota(ui, cluster):
+def test_dashboard_shows_held_blocks_and_tenant_quotas(ui, cluster):
     ui.show("Holds and tenants")
     with ThreadPoolExecutor() as threads, suspended(*(cluster.pid(f"{name}-worker") for name in PREFILLS)):
         threads.submit(cluster.complete, prompt=make_prompt("hold", 11), max_tokens=2, kv_namespace="capped")

@@ -112,7 +112,7 @@ async def test_router_splits_a_request_between_vllm_servers(installed):
     assert (decode.fetched, decode.lost) == (1, 0)
 
 
-def test_put_get_example(installed):
+def test_put_get_example_runs(installed):
     example = (ROOT / "examples/put_get.py").read_text()
     assert len(example.splitlines()) <= 12
     assert example in (ROOT / "docs/start/client.md").read_text()
@@ -155,7 +155,7 @@ with kvferry.Client(spec, sidecar=sidecar) as client:
 
 
 @pytest.mark.extended
-def test_certs_and_sim_commands(full, tmp_path):
+def test_certs_and_sim_commands_run(full, tmp_path):
     full.run("kvferry", "certs", tmp_path / "certs")
     assert "BEGIN CERTIFICATE" in (tmp_path / "certs/sidecar/tls.crt").read_text()
     full.run("kvferry", "sim", "plan", "--rate=1", "--requests=50", f"--plot={tmp_path}/plan.svg")

@@ -22,7 +22,7 @@ NODE = NodeAddress("d", "0")
 REPORT = HandoffReport("r", NODE, NODE, Path.TCP, 16, 10**9, 1, 1.0, 0.001)
 
 
-def test_a_mark_is_visible_through_another_mapping():
+def test_offer_revocation_is_visible_through_another_memory_mapping():
     rank = Marks()
     sidecar = Marks(os.dup(rank.fd))
     rank.revoke(7)
@@ -32,7 +32,7 @@ def test_a_mark_is_visible_through_another_mapping():
     sidecar.close()
 
 
-def test_marks_that_can_be_truncated_are_refused():
+def test_revocation_file_that_can_be_truncated_is_refused():
     with os.fdopen(create_memfd("marks"), "r+b") as file:
         file.truncate(1 << 20)
         with pytest.raises(ValueError, match="truncated"):
@@ -52,7 +52,7 @@ async def test_the_ranks_of_a_request_share_a_log_line_unless_they_fail(caplog):
 
 
 @pytest.mark.parametrize("has_successor", [True, False])
-async def test_a_message_that_waits_for_more_arrives_with_or_without_it(has_successor):
+async def test_message_delayed_for_batching_arrives_even_if_no_other_follows(has_successor):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ours = socket.create_connection(listener.getsockname())
         theirs = listener.accept()[0]
@@ -67,7 +67,7 @@ async def test_a_message_that_waits_for_more_arrives_with_or_without_it(has_succ
         channel.close()
 
 
-def test_a_rank_is_woken_for_half_a_segment_and_not_after_its_fill_has_failed():
+def test_rank_is_told_of_progress_every_half_segment_but_not_after_a_failure():
     table = FillTable()
     request = m.Request("r", block_tokens=4, segment_blocks=4)
     table.handle(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
@@ -78,7 +78,7 @@ def test_a_rank_is_woken_for_half_a_segment_and_not_after_its_fill_has_failed():
     assert table.handle(m.Arrived(1, 60), 0.0) == []
 
 
-def test_only_offers_wait_for_the_next_step():
+def test_only_offer_messages_are_deferred_until_the_ranks_next_write():
     class Link:
         def send(self, messages):
             writes.append(messages)

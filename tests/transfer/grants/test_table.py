@@ -397,7 +397,7 @@ def test_writable_bytes_of_a_grant_are_exactly_its_uncached_pages(
     ] == byte_offsets(side.layout, table, owed)  # fmt: skip
 
 
-def test_a_rank_in_the_middle_of_the_model_counts_the_model_s_layers() -> None:
+def test_grant_of_a_middle_pipeline_stage_uses_model_wide_layer_numbers() -> None:
     layout = replace(LAYOUT, first_layer=5, layers_after=1)
     table = GrantTable(layout)
     grant = grant_of()
@@ -412,7 +412,7 @@ def test_a_rank_in_the_middle_of_the_model_counts_the_model_s_layers() -> None:
     assert Failed in [type(command) for command in table.arrived(other.grant, EPOCH, WHOLE, span_bytes(LAYOUT, WHOLE), 0.0)]
 
 
-def test_a_layer_with_a_window_may_be_written_as_chunks_of_the_prompt_need_it() -> None:
+def test_sliding_window_layer_accepts_the_writes_of_each_prefill_chunk() -> None:
     layout = replace(LAYOUT, windows=(0, 2))
     grant = grant_of()
     found = writable(layout, grant)

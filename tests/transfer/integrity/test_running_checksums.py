@@ -42,7 +42,7 @@ def open_pool(layout):
 
 
 @given(pair=sides(2), data=st.data())
-def test_steps_read_only_finished_layers(pair, data):
+def test_incremental_checksums_read_only_finished_layers(pair, data):
     (source, target), _ = pair
     pool = source.layout
     order = data.draw(st.sampled_from([FUSED, AXES]) | st.permutations(AXES))
@@ -88,7 +88,7 @@ def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, m
 
 
 @given(pair=sides(2), data=st.data())
-def test_steps_read_only_finished_tokens(pair, data):
+def test_incremental_checksums_read_only_finished_tokens(pair, data):
     (source, target), _ = pair
     pool = source.layout
     theirs = target.layout
@@ -131,7 +131,7 @@ def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk):
 
 
 @pytest.mark.parametrize("num_steps", [1, 7, 80])
-def test_steps_may_end_anywhere_in_long_lists_of_uneven_extents(num_steps):
+def test_incremental_checksums_may_pause_anywhere_in_uneven_extents(num_steps):
     rng = np.random.default_rng(num_steps)
     memory = rng.integers(0, 256, 1 << 20, np.uint8)
     ranges = rng.integers(0, 1 << 19, 200), rng.choice([0, 1, 8192, 200_000], 200), np.array([0, 1, 9, 26, 200])

@@ -132,7 +132,7 @@ def test_inconsistent_write_changes_nothing_outside_its_window(side: Side, make_
 
 
 @pytest.mark.parametrize("nbytes", [(64 << 10) + 1, 1 << 31, (1 << 64) - 1])
-def test_oversized_note_ends_the_link(side: Side, raw: RawInitiator, nbytes: int) -> None:
+def test_oversized_control_message_ends_the_link(side: Side, raw: RawInitiator, nbytes: int) -> None:
     raw.say(
         command(NOTE, first=COMMAND.size if raw.path == "shm" else MAGIC, nbytes=nbytes)
         + (bytes(100) if raw.path == "tcp" else b"")

@@ -185,7 +185,7 @@ def test_both_directions_transfer_at_once(make_pair: MakePair) -> None:
     np.testing.assert_array_equal(there.initiator.memory[1 << 19 :], theirs[: 1 << 19])
 
 
-def test_notes_arrive_in_order_and_after_completed_batches(filled: Pair) -> None:
+def test_control_messages_arrive_in_order_and_after_completed_batches(filled: Pair) -> None:
     for number in range(40):
         assert filled.move(Verb.WRITE, [number], [number], [1], tag=bytes([number] * 16)) is Status.OK
         assert filled.link.note(b"after %d" % number) == Status.OK
@@ -198,7 +198,7 @@ def test_notes_arrive_in_order_and_after_completed_batches(filled: Pair) -> None
     filled.target.wait(EventKind.NOTE, data=bytes(64 << 10))
 
 
-def test_note_never_overtakes_an_earlier_arrival(filled: Pair) -> None:
+def test_control_message_never_overtakes_an_earlier_write(filled: Pair) -> None:
     order: list[EndpointEvent] = []
     for number in range(40):
         assert filled.move(Verb.WRITE, [number], [number], [1]) is Status.OK
@@ -215,7 +215,7 @@ def test_note_never_overtakes_an_earlier_arrival(filled: Pair) -> None:
         assert event.kind == EventKind.ARRIVED or arrived > int(event.data), "a note overtook the batch before it"
 
 
-def test_notes_keep_their_order_beside_a_large_batch(make_pair: MakePair) -> None:
+def test_control_messages_keep_their_order_beside_a_large_batch(make_pair: MakePair) -> None:
     pair = make_pair(32 << 20, streams=3)
     pair.target.open(1)
     pages = words(*range(0, 32 << 20, 1 << 20))

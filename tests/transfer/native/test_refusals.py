@@ -81,7 +81,7 @@ class TestSubmit:
             pair.submit(Verb.WRITE, [0], [0], [8], steps=(words(0, 8), words(0)))
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_steps_count_for_range_and_overlap(self, pair: Pair, verb: Verb) -> None:
+    def test_repeated_extents_are_checked_for_range_and_overlap_at_every_offset(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [8], [0], [8], steps=(words(0, SIZE - 15), words(0, 8))) is Status.OUT_OF_RANGE
         apart = words(0, 100)

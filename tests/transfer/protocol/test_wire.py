@@ -158,7 +158,7 @@ def test_body_size_is_bounded(number: int) -> None:
         decode_head(struct.pack("<6sHI", magic, number, 2**32 - 1))
 
 
-def test_another_version_is_named() -> None:
+def test_protocol_version_mismatch_is_named_in_the_error() -> None:
     head = bytearray(encode(FAIL)[:HEAD_BYTES])
     head[5] += 1
     with pytest.raises(VersionMismatchError, match=r"version 03 on the peer, 02 locally.*same version"):

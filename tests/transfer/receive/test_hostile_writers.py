@@ -228,7 +228,7 @@ def test_a_writer_may_abort_a_grant(target: Target, path: Path) -> None:
     ],
     ids=["empty", "short", "zeros", "longer", "cut", "refuse"],
 )
-def test_invalid_note_ends_its_link(target: Target, path: Path, data: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_control_message_ends_its_link(target: Target, path: Path, data: bytes, caplog: pytest.LogCaptureFixture) -> None:
     grant = target.gate.open(32)
     with Writer(target, path).greet() as writer, caplog.at_level(logging.WARNING):
         assert writer.write(grant, WHOLE) is Status.OK

@@ -61,6 +61,6 @@ def test_writes_merge_along_tokens_and_layers():
         write(0, 2, 4, 4)._replace(kind=EventKind.QUIET),
     ],
 )
-def test_other_events_stay_separate(second):
+def test_unrelated_write_events_are_not_merged(second):
     events = [write(0, 2, 0, 4), second]
     assert _merge_writes(events) == events

@@ -38,7 +38,7 @@ def test_idle_time_is_not_saved_up_or_counted_as_throttled():
     assert 2 < limiter.throttled_seconds < 4.1
 
 
-def test_retries_reserve_once():
+def test_retried_send_reserves_its_rate_only_once():
     pacer = Pacer(RateLimiter(RATE))
     pacer.limiter.reserve(RATE, 0, is_background=False)
     assert {pacer.schedule(RATE, now, is_background=False) for now in (0, 0.5, 1, 2)} == {0.995}

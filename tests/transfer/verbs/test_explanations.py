@@ -45,7 +45,7 @@ def test_removed_device_is_named_before_and_after_the_next_scan():
 
 
 @pytest.mark.parametrize(("max_bytes", "cause"), [(0, "no ACK arrived"), (1024, "not one of 4096 bytes")])
-def test_route_that_drops_only_large_packets_is_told_from_a_dead_one(monkeypatch, max_bytes, cause):
+def test_route_that_drops_only_large_packets_is_distinguished_from_a_dead_one(monkeypatch, max_bytes, cause):
     def write(_queue, _seconds, page, _place):
         return WorkStatus.SUCCESS if page[1] <= max_bytes else WorkStatus.RETRY_EXC_ERR
 
@@ -55,7 +55,7 @@ def test_route_that_drops_only_large_packets_is_told_from_a_dead_one(monkeypatch
     assert cause in survey._write(end, MagicMock(queue=SimpleNamespace(mtu=4096)))
 
 
-def test_new_pool_relies_on_the_recent_surveys_of_another():
+def test_new_pool_reuses_the_recent_route_tests_of_another():
     clock = ManualClock()
     ours = list_addresses(1)
     theirs = list_addresses(2)

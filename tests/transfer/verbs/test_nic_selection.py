@@ -331,7 +331,7 @@ def test_retry_from_another_port_avoids_the_dead_port_beside_the_gpu_of_the_targ
     assert accepted[1] in FAST[5:]
 
 
-def test_doctors_pair_ports_of_one_link_layer(host):
+def test_doctor_pairs_only_ports_with_the_same_link_layer(host):
     theirs = [("eth/1", "10.9.0.0/24"), *((f"ib{index}/1", "fe80::/64") for index in range(8))]
     pairs = {str(port): there for (port, _), there in pair_up(find_routes(host.ports, PEER), theirs)}
     assert pairs == {SLOW: "eth/1", **{port: f"ib{index}/1" for index, port in enumerate(FAST)}}

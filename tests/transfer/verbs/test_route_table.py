@@ -53,7 +53,7 @@ def test_first_survey_finds_every_isolated_rail_and_the_search_then_ends(table):
     assert not survey(table, ALIGNED, range(10, 500, 50))
 
 
-def test_any_six_surveys_cover_all_576_routes_while_none_works(table):
+def test_any_six_rounds_of_tests_cover_all_576_routes_while_none_works(table):
     for start in (1, 19, 37):
         assert len(survey(table, (), range(start, start + 18, 3))) == 576
 

@@ -122,7 +122,7 @@ def test_a_row_may_take_each_layer_from_another_replica():
     assert compare_copy(load(mixed, 0, 1), sources).outcome is Outcome.WRONG
 
 
-def test_only_a_certain_source_proves_damage():
+def test_copy_is_judged_damaged_only_if_its_source_is_known_for_certain():
     copy = load(draw(0), 0, 96, "store")
     first = collect(draw(0))
     other = collect(draw(1))
@@ -157,7 +157,7 @@ def test_malformed_digests_are_refused(change):
         Digests.decode(collect(draw(0)).digests[0].encode() | change)
 
 
-def test_a_step_reads_a_bounded_amount_and_never_waits(monkeypatch):
+def test_audit_reads_a_bounded_amount_per_engine_step_and_never_waits(monkeypatch):
     monkeypatch.setattr(jobs.Download, "is_ready", False)
     layer = describe_layer(0, np.zeros((8192, 1, 512), np.uint8))
     counts = []
@@ -184,7 +184,7 @@ def test_a_failed_read_ends_only_the_audit():
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2**32 - 1])
-def test_blocks_are_those_that_released_engines_choose(seed):
+def test_audit_samples_the_same_blocks_as_released_engines(seed):
     rng = random.Random(seed)
     middle = sorted(range(19, 4984), key=lambda _: rng.random())[:224]
     assert list(choose_blocks(range(3, 5000), seed)[16:-16]) == sorted(middle)

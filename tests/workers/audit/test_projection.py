@@ -54,7 +54,7 @@ def test_one_wrong_page_is_located_across_parallel_sizes(seed):
     assert (verdict.outcome, verdict.num_wrong, page.is_zero) == (Outcome.WRONG, 1, seed % 5 == 0)
 
 
-def test_the_cause_is_named_before_its_effects():
+def test_finding_names_the_first_damaged_page_and_not_those_derived_from_it():
     served = (kv := draw(0)).clone()
     served[0, 5] = served[1, 4] = served[2, 2] = 0
     assert [(page.part.layer, page.block) for page in (judge(sketch(served), [sketch(kv)], 0, n).first for n in (96, 20))] == [

@@ -68,7 +68,7 @@ def test_a_plan_between_maps_copies_the_right_pages(name):
 
 
 @pytest.mark.parametrize("name", CACHES)
-def test_the_spare_block_passes_the_check_of_another_cache(name):
+def test_test_pattern_copied_from_one_cache_verifies_in_another(name):
     pages, layout, _ = CACHES[name]()
     copier = Copier(HostDevice())
     event = HostDevice().record_event()
@@ -112,6 +112,6 @@ def test_the_pattern_tells_layers_and_heads_apart_and_is_finite():
     ("pages", "cause"),
     [([randomize(BLOCKS, 2 * PAGE)[:, :PAGE] for _ in range(6)], "gaps"), ([randomize(BLOCKS, PAGE)] * 6, "share")],
 )
-def test_a_cache_that_is_no_pool_is_refused(pages, cause):
+def test_cache_that_matches_no_pool_layout_is_refused(pages, cause):
     with pytest.raises(ValueError, match=cause):
         map_cache(HostDevice(), pages, LAYOUT)

@@ -66,7 +66,7 @@ def test_lease_above_a_quarter_of_the_pool_is_refused():
         SlotTable(11).request(Purpose.SEND, 3)
 
 
-def test_a_prefill_rank_refuses_loads_only_until_it_has_regained_their_reserve():
+def test_prefill_rank_refuses_loads_only_until_receive_slots_are_free_again():
     layout = Layout(1, 2, 1, 2, DType.FLOAT16, 4, 8)
     memory = StagedMemory(Copier(HostDevice()), [], layout)
     outbox = Outbox(pytest.fail)

@@ -19,7 +19,7 @@ def test_long_prompts_get_larger_segments_up_to_the_largest_lease(num_blocks, ex
     assert choose_segment(ArenaMemory(), num_blocks) == 0
 
 
-def test_credits_follow_the_promise_of_each_group():
+def test_blocks_of_each_cache_group_are_requested_as_they_become_available():
     request = Request("r", num_blocks=12, num_cached=2, num_missing=(3, 7))
     plan = BlockCredits(range(100, 112), (("peer:1", request),), 4)
     assert take_all(plan, ()) == []
@@ -32,7 +32,7 @@ def test_credits_follow_the_promise_of_each_group():
 @pytest.mark.parametrize(
     ("num_receivable", "max_credit", "sizes"), [(9, 100, [9]), (8, 100, [4, 5]), (0, 100, [4, 4, 1]), (9, 3, [3, 3, 3])]
 )
-def test_one_credit_covers_all_promised_blocks_if_their_slots_are_free(num_receivable, max_credit, sizes):
+def test_all_available_blocks_are_requested_at_once_if_their_slots_are_free(num_receivable, max_credit, sizes):
     plan = BlockCredits(range(9), (("a:1", Request("r", num_blocks=9, num_missing=(3, 6))),), 4, max_credit)
     taken = list(iter(lambda: plan.take(None, num_receivable), None))
     assert [credit.num_slots for credit in taken] == sizes

@@ -33,7 +33,7 @@ def test_generated_calls_match_the_model(open_mooncake, run_seed):
         compare(seed, Model(), store)
 
 
-def test_stored_keys(open_mooncake, start_sidecar):
+def test_stored_keys_follow_the_documented_format(open_mooncake, start_sidecar):
     """Follows the specification in docs/reference/compatibility.md."""
     open_mooncake(sidecar := start_sidecar()).put("key", b"value")
     spec = make_value_spec(4096)
@@ -54,7 +54,7 @@ def test_lookups_accept_exist_options(open_mooncake):
     assert store.batch_is_exist(["key", "other"], options=options) == [1, 0]
 
 
-def test_lease_ends(open_mooncake, monkeypatch):
+def test_value_can_be_removed_only_after_its_lookup_lease_ends(open_mooncake, monkeypatch):
     store = open_mooncake()
     assert (store.put("key", b"value"), store.is_exist("key"), store.remove("key")) == (0, 1, HAS_LEASE)
     monkeypatch.setattr(client, "_LEASE_SECONDS", 0.0)

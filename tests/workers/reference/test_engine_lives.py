@@ -449,7 +449,9 @@ def test_new_arena_ends_the_sequences_of_the_old_one(llama: Pair, rng: random.Ra
     assert fresh.blocks.free == fresh.layout.blocks
 
 
-def test_a_failing_seal_costs_reuse_only(llama: Pair, rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_cache_blocks_does_not_fail_the_request(
+    llama: Pair, rng: random.Random, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(self: Blocks, *_: object) -> None:
         raise PeerUnavailableError("too late")
 

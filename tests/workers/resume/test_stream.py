@@ -55,7 +55,7 @@ def test_client_gets_each_event_once_with_the_first_ids(texts, cuts):
 
 
 @pytest.mark.parametrize("texts", ["aXcd", "a"], ids=["other text", "fewer events"])
-def test_instance_that_repeats_other_events_sends_none(texts):
+def test_resuming_instance_whose_replayed_events_differ_refuses_and_sends_nothing(texts):
     serve(trail := Trail("a"), build_events(0, "abcd"), 2)
     events, withheld = serve(trail, build_events(1, texts), 4)
     assert (events, withheld.status, withheld.difference) == ([], 409, "events")

@@ -43,7 +43,7 @@ def test_a_received_state_is_compared_before_a_step_with_drafts_overwrites_it(da
     assert (verdict.first and verdict.first.part.tensor) == tensor
 
 
-def test_a_step_with_drafts_has_the_sketch_of_a_prefill():
+def test_state_sketch_under_speculation_equals_that_of_a_plain_prefill():
     """The drafts reach into the next block, so vLLM moves the running state there."""
     drafted = draw(1)
     drafted[6] = draw(0)[2]

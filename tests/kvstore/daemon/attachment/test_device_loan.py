@@ -57,7 +57,7 @@ async def ends(future, seconds=30.0):
     return bool(done)
 
 
-async def test_loan_ends_on_recall_and_with_its_session(daemon, lend):
+async def test_gpu_memory_is_released_on_request_and_when_the_session_ends(daemon, lend):
     assert await ends((await lend(daemon.socket_dir, daemon.session)).close())
     assert not has_device_descriptors(daemon)
     with await asyncio.to_thread(export_to_sidecar, daemon.socket_dir, daemon.session, 0, 0, CACHE.blocks) as send_only:
@@ -72,7 +72,7 @@ async def test_loan_ends_on_recall_and_with_its_session(daemon, lend):
         assert await ends((await lend(daemon.socket_dir, worker.attached.attachment)).close())
 
 
-async def test_frozen_sidecar_keeps_the_loan_until_it_resumes_or_dies(daemon, lend):
+async def test_frozen_sidecar_keeps_gpu_memory_registered_until_it_resumes_or_dies(daemon, lend):
     for release in (signal.SIGCONT, signal.SIGKILL):
         export = await lend(daemon.socket_dir, daemon.session)
         daemon.process.send_signal(signal.SIGSTOP)
@@ -82,7 +82,7 @@ async def test_frozen_sidecar_keeps_the_loan_until_it_resumes_or_dies(daemon, le
         assert await ends(export.close())
 
 
-async def test_stopping_sidecar_releases_the_loan(daemon, lend):
+async def test_stopping_sidecar_releases_the_workers_gpu_memory(daemon, lend):
     export = await lend(daemon.socket_dir, daemon.session)
     assert await daemon.stop() == 0
     assert await ends(export.close())
@@ -122,7 +122,7 @@ async def fake_sidecar(directory, respond):
         await serving
 
 
-async def test_closed_connection_is_no_proof_while_the_sidecar_lives(tmp_path, lend):
+async def test_gpu_memory_stays_reserved_after_a_disconnect_until_the_sidecar_exits(tmp_path, lend):
     """A killed process may close its sockets before its queue pairs."""
 
     def accept(connection):

@@ -209,7 +209,7 @@ def test_early_announcements_are_bounded_by_dropping_the_oldest_push() -> None:
     announced.check_invariants()
 
 
-def test_one_push_alone_cannot_outgrow_the_bound() -> None:
+def test_early_records_of_a_single_transfer_cannot_exceed_the_buffer_limit() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1)] * (MAX_EARLY + 5), 0.0)
     announced.check_invariants()

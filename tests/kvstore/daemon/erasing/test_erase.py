@@ -85,12 +85,12 @@ def put_in_all_tiers(sidecar, count, tenant, **options):
     wait_until(lambda: min(count(tenant).values()) == NUM_BLOCKS and sidecar.status("store0").disk.blocks >= NUM_BLOCKS)
 
 
-def test_a_tenant_leaves_three_sidecars_of_which_one_is_stopped(redis, erase, start, count):
+def test_tenant_is_erased_from_three_sidecars_even_if_one_is_stopped(redis, erase, start, count):
     sidecars = [start(f"store-{number}", directory=redis.url) for number in range(3)]
     markers.check_erase_of_a_tenant(sidecars, lambda tenant: erase(sidecars[:2], f"--tenant={tenant}"), count)
 
 
-def test_a_sidecar_without_peers_learns_from_the_bucket_and_the_tenant_can_return(erase, start, count):
+def test_isolated_sidecar_learns_an_erase_from_the_bucket_and_accepts_later_data(erase, start, count):
     salted = derive_namespace("returning", "salt")
     away = start("away")
     put_in_all_tiers(away, count, salted)

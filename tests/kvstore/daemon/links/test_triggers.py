@@ -42,7 +42,7 @@ def test_a_late_wake_up_counts_as_starvation(tmp_path, monkeypatch):
         assert read().stalled > 0.9
 
 
-def test_the_pools_of_a_peer_add_up_and_a_new_arena_is_not_slow():
+def test_traffic_is_summed_over_a_peers_pools_and_a_counter_reset_is_not_slow():
     watch = TrafficWatch()
 
     def sample(now, nbytes, seconds):
@@ -54,7 +54,7 @@ def test_the_pools_of_a_peer_add_up_and_a_new_arena_is_not_slow():
     assert sample(7, 2 * 10**6, 4.5) == {("d", "a", "b"): pytest.approx(0.1)}
 
 
-def test_triggered_probes_are_bounded_and_need_a_standing_order():
+def test_slow_transfers_trigger_a_bounded_number_of_probes_of_monitored_peers_only():
     schedule = ProbeSchedule("p")
     assert not schedule.trigger("d", "a", 0.0)
     schedule.add([ProbeOrder("d", "d:1", 15, 600)], 0)
@@ -68,7 +68,7 @@ def test_triggered_probes_are_bounded_and_need_a_standing_order():
     assert 20 <= len(rails) - rails.count("") <= 25
 
 
-def test_a_rail_is_a_fault_only_while_the_peer_should_be_on_it():
+def test_rail_is_reported_as_faulty_only_while_it_is_expected_to_reach_the_peer():
     pairings = Pairings()
     assert pairings.list_rails("d", ["a", "b", "c"], ["a", "b"], 0) == ["a", "b", "c"]
     pairings.record("d", "a", "a", 0)

@@ -99,7 +99,7 @@ async def test_changes_reach_all_peers_after_their_origin_has_died(fleet):
     assert has_all(await fleet.start("e2"))
 
 
-async def test_floor_that_a_peer_has_acknowledged_outlives_a_crash_of_both(fleet):
+async def test_acknowledged_erase_survives_a_crash_of_both_sidecars(fleet):
     origin = await fleet.start("a")
     await fleet.start("b")
     floor = Floor(Scope(marker=b"mark"), origin.clock.stamp())
@@ -125,7 +125,7 @@ async def start_holder(fleet, name):
     return order
 
 
-async def test_only_an_absence_that_outlasts_the_log_casts_doubt(fleet):
+async def test_sidecar_misses_deletes_only_if_it_is_away_for_longer_than_the_log_covers(fleet):
     order = await fleet.start("a")
     holders = [await start_holder(fleet, name) for name in "bc"]
     await delete_in_batches(order, HEADS[: 2 * CAPACITY], holders)
@@ -144,7 +144,7 @@ async def test_only_an_absence_that_outlasts_the_log_casts_doubt(fleet):
     assert all(map(order.deletes.find, HEADS[-CAPACITY + 4 :])), "the old log of b has pushed out newer changes"
 
 
-async def test_partition_that_outlasts_the_log_casts_doubt_on_both_sides(fleet):
+async def test_both_sides_distrust_old_values_after_a_partition_that_outlasts_the_change_log(fleet):
     sides = [await start_holder(fleet, name) for name in "ab"]
     fleet.unreachable = {"a"}
     parted_at = sides[0].clock.stamp()
@@ -155,7 +155,7 @@ async def test_partition_that_outlasts_the_log_casts_doubt_on_both_sides(fleet):
 
 
 @pytest.mark.parametrize("interruption", ["restart", "new names", "forgotten peers"])
-async def test_partition_casts_doubt_even_if_the_sides_no_longer_know_each_other(fleet, interruption):
+async def test_long_partition_is_detected_even_if_the_sides_have_forgotten_each_other(fleet, interruption):
     sides = [await start_holder(fleet, name) for name in "ab"]
     await delete_in_batches(sides[0], HEADS[:8], sides[1:])
     fleet.unreachable = {"a", "a2"}
@@ -175,7 +175,7 @@ async def test_partition_casts_doubt_even_if_the_sides_no_longer_know_each_other
     await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")
 
 
-async def test_restarts_and_new_sidecars_cast_no_doubt_after_the_logs_have_turned_over(fleet):
+async def test_restarted_and_new_sidecars_trust_values_after_the_change_logs_have_wrapped(fleet):
     sides = [await start_holder(fleet, name) for name in "ab"]
     await delete_in_batches(sides[0], HEADS[: 2 * CAPACITY], sides[1:])
     await delete_in_batches(sides[1], HEADS[2 * CAPACITY : 4 * CAPACITY], sides[:1])

@@ -45,7 +45,7 @@ class World:
         return lookup.parts
 
 
-def test_an_evicted_block_is_missed_for_that_and_counted_so() -> None:
+def test_miss_on_an_evicted_block_is_attributed_to_eviction_and_counted() -> None:
     world = World()
     world.prefill("r1-1", KEYS[:3])
     world.clock.advance(5)
@@ -72,7 +72,7 @@ def test_what_was_sent_is_counted_by_namespace() -> None:
     assert [(use.namespace, use.sent_bytes) for use in world.lookups.uses()] == [(ACME, 2000), ("other", 1000)]
 
 
-def test_what_a_pool_of_another_layout_had_is_missed_for_the_layout() -> None:
+def test_miss_after_a_layout_change_is_attributed_to_the_layout() -> None:
     world = World()
     world.prefill("r1-1", KEYS[:2])
     world.clock.advance(1)

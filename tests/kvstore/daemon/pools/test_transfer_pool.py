@@ -44,7 +44,7 @@ def receive(pool, seconds=60.0, block=0):
     return pool.receive(Receive(f"r{block}", LAYOUT.block_tokens, (block,), 0, seconds))
 
 
-async def test_a_watcher_runs_on_the_settling_thread_without_waking_the_loop(pool):
+async def test_grant_callback_runs_on_the_completing_thread_without_waking_the_event_loop(pool):
     grants = [receive(pool, block=block) for block in range(2)]
     threads = []
     for grant in grants:

@@ -10,7 +10,7 @@ from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from tests.kvstore.objects.test_runs import CHAINS, LAYOUT, MODEL
 
 
-async def test_whole_runs_are_queued_and_a_change_during_a_copy_is_noticed(run_seed):
+async def test_full_objects_are_queued_for_upload_and_an_eviction_during_the_copy_is_noticed(run_seed):
     random = Random(run_seed)
     layout = LAYOUT.sized(5 * RUN_BLOCKS * LAYOUT.block_bytes)
     store = Store(layout, MODEL, GrantNumbers(random), ManualClock(), None, 0, lambda _: None)
@@ -50,7 +50,7 @@ async def test_whole_runs_are_queued_and_a_change_during_a_copy_is_noticed(run_s
     assert outcomes == {False, True}
 
 
-def test_checks_of_used_runs_are_limited_unless_they_lead_to_uploads():
+def test_object_existence_checks_are_rate_limited_unless_they_lead_to_uploads():
     rechecks = Rechecks(now=0.0)
     for _ in range(2):
         rechecks.add(number.to_bytes(16) for number in range(2000))

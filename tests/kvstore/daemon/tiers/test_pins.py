@@ -116,7 +116,7 @@ def test_retention_protects_blocks_in_memory(start_sidecar, attach, how):
     assert [worker.count_in_memory(keys) for keys in (KEYS, OTHER, TAIL)] == [6, 0, 0]
 
 
-def test_overlapping_tails_follow_their_own_pins(worker):
+def test_overlapping_window_blocks_are_pinned_with_their_own_prefixes(worker):
     store(worker, KEYS)
     worker.store(TAIL[:3], after=KEYS[4])
     worker.store(TAIL[1:], after=KEYS[5])
@@ -128,7 +128,7 @@ def test_overlapping_tails_follow_their_own_pins(worker):
     assert [worker.count_in_memory(keys) for keys in (KEYS, TAIL)] == [5, 3]
 
 
-def test_tail_on_disk_is_neither_a_prefix_nor_a_branch(worker, attach):
+def test_recurrent_state_on_disk_is_not_listed_as_a_prefix_or_a_branch(worker, attach):
     store(worker, KEYS)
     store(worker, TAIL[:2], after=KEYS[2])
     store(worker, TAIL[2:], after=KEYS[-1])
@@ -160,6 +160,6 @@ def test_hard_pin_that_no_longer_fits_becomes_soft(worker, start_sidecar, attach
     wait_until(lambda: list_prompts(smaller) == {KEYS[-1]: (6, Pin.SOFT)})
 
 
-def test_pin_file_format():
+def test_pin_file_is_parsed_and_its_corrupt_lines_are_reported():
     data = b"\xef\xbb\xbfhard " + b"ab" * 16 + b" " + b"CD" * 16 + b"\r\n\nsoft\nfirm " + b"01" * 16 + b"\nsoft " + b"02" * 16
     assert parse_pins(data) == ({b"\xab" * 16: SavedPin(Pin.HARD, (b"\xcd" * 16,)), b"\2" * 16: SavedPin(Pin.SOFT)}, [3, 4])

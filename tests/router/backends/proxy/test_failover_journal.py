@@ -43,7 +43,7 @@ def test_only_single_unfinished_events_are_forwarded(dialect, choice, hidden):
 
 
 @pytest.mark.parametrize("body", [{}, {"return_token_ids": True}])
-def test_taking_the_prompt_first_changes_neither_the_output_nor_the_record(body):
+def test_extracting_prompt_ids_early_changes_neither_the_output_nor_the_journal(body):
     event = b'data: {"choices":[{"text":"a",%b,"prompt_token_ids":[1,2,3]%b}]}\n\n' % (OPEN, IDS)
     journal = Journal(body, VLLM)
     taken = journal.take_prompt(event)

@@ -129,7 +129,7 @@ def test_any_line_ends_and_comments_match_the_python_relay(run_seed):
 
 
 @pytest.mark.parametrize("line_end", [b"\n", b"\r\n", b"\r"])
-def test_standard_line_ends_and_comments_stay_on_the_thread(line_end):
+def test_native_relay_handles_standard_line_ends_and_comments_itself(line_end):
     payloads = [each.replace(b"\n", line_end) for each in (b"data:{}\n\n", b": ping\n\n", b"\n:\ndata: {}\n\n")]
     assert relay(b"".join(map(frame, payloads))) == (b"".join(map(frame, (b"data: {}\n\n", b": ping\n\n", b"data: {}\n\n"))), b"")
 
@@ -153,7 +153,7 @@ def test_standard_line_ends_and_comments_stay_on_the_thread(line_end):
     ],
     ids=range(13),
 )
-def test_anything_unusual_is_returned_with_all_that_follows(rest):
+def test_native_relay_hands_an_unusual_event_and_all_later_ones_back_to_python(rest):
     token = frame(TOKENS[0])
     assert relay(token + rest + token) == (token, rest + token)
 

@@ -28,7 +28,7 @@ def records():
     return {name: Record(Instance(name, role), is_ready=True) for name, role in roles.items()}
 
 
-def test_only_holder_has_every_earlier_turn(records):
+def test_only_instance_with_a_conversation_is_assumed_to_cache_all_earlier_turns(records):
     hits = estimate_hits(TURN, {"p0": 0.999, "p1": 0.1, "d1": 1.0}, records, 0)
     num_cached = {name: ratio * TURN.num_tokens for name, ratio in hits.items()}
     assert num_cached == pytest.approx({"p0": 102_000, "p1": 10_000, "d1": 102_000}, abs=50)
@@ -36,11 +36,11 @@ def test_only_holder_has_every_earlier_turn(records):
 
 
 @pytest.mark.parametrize("hits", [{}, {"d0": 1}, {"p0": 0.9}, {"p0": 1, "p1": 0.9}, {"p0": 1, "d0": 1, "d1": 1}])
-def test_turn_is_looked_up_without_one_clear_holder(records, hits):
+def test_cache_lookup_runs_if_no_single_instance_clearly_has_the_conversation(records, hits):
     assert estimate_hits(TURN, hits, records, 0) is None
 
 
-def test_turn_is_looked_up_if_its_holder_is_busy_or_down(records):
+def test_cache_lookup_runs_if_the_conversations_instance_is_busy_or_down(records):
     records["p0"].backlog.busy_until = 3
     records["p1"].is_ready = False
     assert estimate_hits(TURN, {"p0": 1}, records, 0) is None

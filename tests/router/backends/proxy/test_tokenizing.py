@@ -96,7 +96,7 @@ async def test_time_limit_grows_with_the_text():
         await engine.check(seconds=0, prompt="short")
 
 
-def test_oldest_prompts_make_room():
+def test_token_cache_evicts_its_oldest_prompts_when_full():
     known = KnownPrompts(max_bytes=50_000)
     prompts = [Prompt(b"", letter * 10_000) for letter in (b"a", b"b", b"c")]
     for prompt in prompts:
@@ -141,7 +141,7 @@ def test_native_keys_equal_the_stored_format(block_tokens):
 
 
 @pytest.mark.parametrize("text", [b"[]", b"[-1]", b"[1.5]", b"[4294967296]", b"[1,]", b"[1", b"[[1]]", b"[true]", b"null"])
-def test_other_values_are_not_tokens(text):
+def test_json_that_is_not_a_list_of_token_ids_is_not_parsed_as_tokens(text):
     assert parse_tokens(text) is None
 
 

@@ -278,7 +278,7 @@ async def test_split_prefill_is_opt_in_and_needs_an_idle_decode_instance(monkeyp
 
 
 @pytest.mark.parametrize("end", ["refused", "fails", "breaks", "moved", "not kept"])
-async def test_prefill_failure_under_concurrent_dispatch(end: str) -> None:
+async def test_prefill_failure_under_concurrent_dispatch_aborts_decode_and_retries_unless_refused(end: str) -> None:
     """The waiting decode request is aborted, and the request is retried unless it was refused."""
     async with fake_connector([]) as moved, concurrent_cluster() as router:
         first, second = router.prefill
@@ -338,7 +338,7 @@ async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_star
         assert await count_early(router, await queue_prefills(router, 8)) == 8
 
 
-async def test_a_released_sidecar_overlaps_only_when_idle() -> None:
+async def test_concurrent_dispatch_with_a_released_sidecar_needs_an_idle_instance() -> None:
     async with concurrent_cluster(1, await_start=False) as router:
         assert await count_early(router, await queue_prefills(router, 3)) == 1
         assert await router.counted('sequential_dispatches_total{why="no_start_report"}') == 2
@@ -370,7 +370,7 @@ async def test_a_failed_start_report_means_sequential_dispatch(error: Exception,
         assert len(calls) == num_calls
 
 
-async def test_a_client_that_leaves_the_queue_cancels_the_wait_for_its_start() -> None:
+async def test_client_disconnect_cancels_the_wait_for_its_prefill_to_start() -> None:
     waiting = set()
 
     async def await_start(transfer_id: str, _: object) -> None:
@@ -438,7 +438,7 @@ async def test_health_models_and_readiness_reflect_the_instances() -> None:
         assert (ready["ready"], set(ready["decode"].values())) == (True, {True})
 
 
-async def test_the_command_serves_and_ends() -> None:
+async def test_router_command_serves_requests_and_exits() -> None:
     kept: dict[str, Any] = {}
     async with (
         listening(FakeVllm(kept)) as prefill,

@@ -86,7 +86,7 @@ async def test_realtime_sessions_are_relayed(closer, code):
         await router.until(lambda body: not any(each["requests"] for each in body["instances"]))
 
 
-async def test_realtime_refusals():
+async def test_refused_realtime_handshake_returns_its_http_status():
     async with vllm_cluster([{}], [{"api_key": "k"}]) as router, aiohttp.ClientSession() as session:
         url = str(router.http.base_url.join("/v1/realtime"))
         key = {"authorization": "Bearer k"}

@@ -113,7 +113,7 @@ async def test_stored_response_is_visible_only_to_its_tenant(tmp_path):
     ("allowed", "expected"),
     [((), None), (("*",), "*"), (("https://a.example",), "https://a.example"), (("https://b.example",), None)],
 )
-async def test_cross_origin_requests(allowed, expected, tmp_path):
+async def test_cors_headers_are_sent_only_for_allowed_origins_and_never_on_admin_routes(allowed, expected, tmp_path):
     (keys := tmp_path / "keys.toml").write_text('[[keys]]\nname="a"\nkey="a"\nrole="admin"\n')
     origin = {"origin": "https://a.example"}
     key = {"authorization": "Bearer a"}

@@ -23,7 +23,7 @@ def create_overlap(response=RESPONSE, **options):
     return overlap
 
 
-def test_only_a_busy_instance_is_asked_for_the_start():
+def test_decode_dispatch_waits_for_the_prefill_to_start_only_on_a_busy_instance():
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     assert [overlap.plan(fleet.place(), "t", 0).awaits_start for _ in range(3)] == [False, True, True]
@@ -54,7 +54,7 @@ def test_next_turn_of_a_long_conversation_is_dispatched_at_once_without_a_lookup
     assert create_overlap().plan(flight, "t", 0).delay == 0
 
 
-def test_a_long_prefill_overlaps_only_for_its_last_seconds():
+def test_decode_is_dispatched_only_for_the_last_seconds_of_a_long_prefill():
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     assert overlap.plan(fleet.place(8000), "t", 0).delay == 0
@@ -90,7 +90,7 @@ def test_split_prefill_needs_a_long_prompt_and_idle_instances(obstacle):
     assert plan.params["may_share"] == (obstacle is None)
 
 
-def test_the_address_is_predicted_once_it_is_stable():
+def test_prefill_address_is_predicted_once_it_has_been_stable():
     overlap = Overlap()
     assert overlap.predict_params("a", "mine") is None
     for engine, port in (("e", 1), ("e", 2), ("restarted", 2)):

@@ -29,12 +29,12 @@ HOUR = {"cache_control": {"type": "ephemeral", "ttl": "1h"}}
         ({"messages": [{"content": [{"type": "tool_use", "input": {"cache_control": "no-store"}}]}]}, None),
     ],
 )
-def test_the_longest_hint_counts(body, expected):
+def test_longest_retention_hint_wins(body, expected):
     assert read_retention(body) == expected
 
 
 @pytest.mark.parametrize("value", ["soon", "", "-5m", -1, True, [], math.nan, math.inf, 1e300, 10**400, "1s" * 99])
-def test_a_bad_time_names_its_field(value):
+def test_invalid_retention_time_is_refused_with_its_field_name(value):
     for field, body in {
         "prompt_cache_retention": {"prompt_cache_retention": value},
         "prompt_cache_options.ttl": {"prompt_cache_options": {"ttl": value}},

@@ -79,7 +79,7 @@ async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
     assert outputs == [(A, False), (C, False), (B, False)]  # Its size is a field without meaning.
 
 
-async def test_a_chunk_that_the_reader_has_yet_to_take_is_not_overtaken():
+async def test_fast_path_never_delivers_a_chunk_before_an_earlier_queued_one():
     async with open_response() as (response, connection):
         outputs = []
         batches = read_events(response, lambda chunk: outputs.append(chunk.partition(b"\r\n")[2][:-2]) or True)

@@ -24,7 +24,7 @@ def recording(monkeypatch, module, fds):
         os.close(fd)
 
 
-def test_doorbell_fences_each_slot_from_the_positions(monkeypatch):
+def test_doorbell_uses_memory_fences_between_its_slots_and_positions(monkeypatch):
     fds = doorbell.create_doorbell(4)
     with recording(monkeypatch, doorbell, fds) as states:
         bell = doorbell.Doorbell(*fds)
@@ -35,7 +35,7 @@ def test_doorbell_fences_each_slot_from_the_positions(monkeypatch):
         assert states == [[True, False, True]] * 2
 
 
-def test_command_ring_fences_each_entry_from_the_positions(monkeypatch):
+def test_command_ring_uses_memory_fences_between_its_entries_and_positions(monkeypatch):
     fds = ring.create_ring()
     with recording(monkeypatch, ring, fds) as states, contextlib.closing(ring.Ring(fds[0])) as mapped:
         ring.CommandWriter(mapped).put(Command(Kind.BYE), b"")
@@ -45,7 +45,7 @@ def test_command_ring_fences_each_entry_from_the_positions(monkeypatch):
         assert states == [[True, False, True]] * 2
 
 
-def test_mark_is_written_before_a_fence_and_read_after_one(monkeypatch):
+def test_revocation_is_written_before_a_memory_fence_and_read_after_one(monkeypatch):
     with contextlib.closing(marks.Marks()) as shared, mmap.mmap(shared.fd, 0) as memory:
         seen = []
         monkeypatch.setattr(marks, "memory_fence", lambda: seen.append(memory[8]))

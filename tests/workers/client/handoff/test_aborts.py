@@ -68,7 +68,7 @@ def connect_pair(connect, start_sidecar):
     return sidecars, *caches
 
 
-def test_a_receiver_that_leaves_between_two_credits_fails_its_sender_at_once(connect, start_sidecar, monkeypatch):
+def test_receiver_that_leaves_between_two_segments_fails_its_sender_at_once(connect, start_sidecar, monkeypatch):
     sidecars, sender, receiver = connect_pair(connect, start_sidecar)
     segments = set()  # They keep their slots, so no further credit is given.
     monkeypatch.setattr(receiver._session.engine.receiver, "_finish_if_idle", lambda each: each.fill or segments.add(each))

@@ -125,7 +125,7 @@ def test_invalid_metadata_and_sources_leave_the_handoff_usable(pair):
     assert receiver.receive("r", [0], sender.address).result() == outgoing.result()
 
 
-def test_decline_takes_one_address(pair):
+def test_decline_accepts_a_single_source_address(pair):
     sender, receiver = pair
     outgoing = sender.send("r", 1)
     receiver.decline("r", sender.address).result()

@@ -150,7 +150,7 @@ def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake
 
 
 @pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
-def test_pool_with_a_spec_delays_only_its_values_after_a_freeze(join, connect, monkeypatch, whole_value):
+def test_after_a_freeze_a_pool_delays_reads_of_values_but_not_of_kv(join, connect, monkeypatch, whole_value):
     sidecar = join("a")
     with connect(SPEC, sidecar) as writer:
         writer.put_value("key", b"value")
@@ -267,7 +267,7 @@ def test_put_is_synced_if_another_rank_may_have_a_version_that_has_left_the_log(
         assert len(synced) == 1
 
 
-def test_disk_has_not_applied_a_put_while_a_reader_keeps_the_old_record(join, connect):
+def test_put_is_not_counted_as_applied_to_disk_while_the_old_value_is_being_read(join, connect):
     sidecar = join("a")
     holder = connect(None, sidecar, **SMALL)
     holder.put_value("key", OLD)

@@ -123,7 +123,7 @@ def test_concurrent_overwrites_are_never_mixed(connect, start_sidecar):
     assert clients[2].get_value("key") in (bytes([10]) * 10_000, bytes([60]) * 60_000)
 
 
-def test_put_wins_over_a_head_that_appears_during_its_copy(connect, start_sidecar, monkeypatch):
+def test_put_wins_over_an_old_value_that_is_restored_during_its_copy(connect, start_sidecar, monkeypatch):
     sidecar = start_sidecar()
     run_copy = values.run_copy
     client = connect(None, sidecar)
@@ -265,7 +265,7 @@ def test_bad_input_loses_nothing(connect, call, error):
     assert client.get_value("key") == b"value"
 
 
-def test_values_do_not_replace_a_store_of_kv(connect, start_sidecar):
+def test_client_for_values_cannot_discard_a_pool_of_kv_blocks(connect, start_sidecar):
     sidecar = start_sidecar()
     with kvferry.Client(SPEC, sidecar.path) as owner:
         owner.put(range(4), random_kv(4))

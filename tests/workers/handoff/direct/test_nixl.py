@@ -217,7 +217,7 @@ def test_a_killed_source_ends_its_reads(rank, source, posts):
     assert rank.read(source).result(TIMEOUT) is None
 
 
-def test_a_post_that_fails_halfway_is_fenced(rank, source, monkeypatch):
+def test_read_that_fails_while_posting_ends_only_after_its_writes_have_stopped(rank, source, monkeypatch):
     post = NixlAgent.post
 
     def post_and_fail(agent, handle):
@@ -261,7 +261,7 @@ def test_a_source_with_another_backend_is_refused(rank, source):
     assert "KVFERRY_NIXL_BACKEND" in error.hint
 
 
-def test_a_source_that_returns_while_it_is_evicted_needs_room_again(rank, source, sources, monkeypatch):
+def test_source_that_is_read_during_its_eviction_counts_against_the_limit_again(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
     may_disconnect = threading.Event()
     disconnect = NixlAgent.disconnect

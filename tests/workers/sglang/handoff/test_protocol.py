@@ -39,7 +39,7 @@ def test_every_prefill_rank_is_read_as_often_as_it_expects_or_notified_once():
         assert all(pairing.list_sources(each)[0].pp == each.pp for each in readers if each.pp < sizes[0])
 
 
-def test_note_must_fit_the_prefill_instance():
+def test_decode_request_must_match_the_prefill_instances_settings():
     assert Note.decode(Note(2, 1, 32).encode(), 2, 16) == Note(2, 1, 32)
     with pytest.raises(LayoutMismatchError, match="expected 1 prefill ranks"):
         Note.decode(Note(1, 1, 0).encode(), 2, 16)

@@ -57,7 +57,7 @@ def test_unidentified_inputs_never_share_a_key():
         assert len({None, label(**fields).extra_key, label(**fields).extra_key}) == 3
 
 
-def test_second_prefill_gets_the_same_inputs():
+def test_retracted_request_and_its_second_prefill_have_the_same_input_digests():
     retracted = label("mine", Loaded())
     retracted.output_ids.extend([3, 4])
     inputs = describe_inputs(retracted)

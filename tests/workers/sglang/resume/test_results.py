@@ -35,7 +35,7 @@ def follow(stream, texts, ends, *, is_incremental, cached, merged=()):
 
 
 @given(st.lists(st.text("ab", max_size=2), min_size=1, max_size=8), st.data(), st.booleans())
-def test_resumed_results_equal_the_first(texts, data, is_incremental):
+def test_resumed_stream_yields_the_same_results_as_the_original(texts, data, is_incremental):
     ends = [*enumerate(accumulate(map(len, texts)), 1)]
     first = Stream(Action.RECORD)
     expected = follow(first, texts, ends, is_incremental=is_incremental, cached=0)

@@ -25,7 +25,7 @@ def test_an_explicit_time_replaces_the_session_default():
     assert [read({"retention_seconds": each}, session_id="s") for each in (0, 1.5, 900)] == [0, 1.5, 900]
 
 
-def test_retain_and_release_actions():
+def test_retain_and_release_hints_set_the_retention_time():
     assert read(kv_hints=build_hints(build_action())) == 300
     assert read({"retention_seconds": 5}, kv_hints=build_hints(build_action(ttl_s=60), build_action(ttl_s=7))) == 60
     assert read(session_id="s", kv_hints=build_hints(build_action(ttl_s=60), build_action("cpu.release"))) == 0

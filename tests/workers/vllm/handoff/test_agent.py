@@ -142,7 +142,7 @@ async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: 
             await asyncio.to_thread(agent.close)
 
 
-async def test_idle_step_lasts_until_a_prompt_has_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_step_waits_until_a_load_or_split_query_has_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 

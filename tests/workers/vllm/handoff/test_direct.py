@@ -62,7 +62,7 @@ async def attach_again(rank):
     await rank.follow_sidecar()
 
 
-async def test_load_ends_with_the_first_token(ranks):
+async def test_load_finishes_only_once_the_first_token_has_arrived(ranks):
     p, d = ranks
     p.agent.send_first_tokens()
     p.prefill("r", SOURCE)

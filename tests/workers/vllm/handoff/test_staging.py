@@ -59,7 +59,7 @@ async def test_prompt_larger_than_a_pool_arrives_with_all_checksums(tmp_path, se
         await asyncio.gather(p.until(p.device.has_pinned_its_pools), d.until(d.device.has_pinned_its_pools))
 
 
-async def test_only_an_exported_cache_keeps_a_layer_major_pool_and_both_orders_pair(start):
+async def test_only_gpudirect_keeps_a_layer_major_staging_pool_and_both_orders_interoperate(start):
     exported = await start(gpudirect=True)
     other = await start(layout=BLOCK_MAJOR)
     assert replace(exported.cache.pool_layout, blocks=CACHE.blocks) == CACHE  # The sidecar reads the export with this layout.

@@ -49,7 +49,7 @@ def test_prefix_is_final_up_to_the_first_write_that_may_reach_it(text, num_compu
     assert count_after(make_request(text, num_computed), num_tokens) == (expected, 16)
 
 
-def test_step_that_was_not_followed_may_have_written_anything():
+def test_untracked_step_is_assumed_to_have_written_any_cached_block():
     assert count_after(make_request("other", 0), 5, follows_all_steps=False) == (0, 16)
 
 

@@ -69,7 +69,7 @@ def test_update_may_omit_unused_layers_but_not_shards():
     assert after(unknown("dummy"), {Q: "1"}, parameters=["layers.0.qk"]).salt is None
 
 
-def test_partial_update_depends_on_what_it_leaves():
+def test_identity_after_a_partial_update_depends_on_the_unchanged_weights():
     assert after(A, {Q: "1"}) != after(B, {Q: "1"})
     assert after(A, {K: "0"}, {Q: "1"}) != after(A, {Q: "1"})
     assert after(A, {Q: "0"}, {Q: "1"}) == after(A, {Q: "1"})

@@ -69,7 +69,7 @@ def test_copy_of_a_copy_has_the_current_identity_of_the_source(create_worker):
 
 
 @pytest.mark.parametrize("why", ["still starting", "differ from those", "another config.json"])
-def test_copy_that_no_label_fits_is_refused_unless_it_is_named(create_worker, tmp_path, why):
+def test_unidentifiable_copied_weights_are_refused_unless_given_a_version(create_worker, tmp_path, why):
     source = create_worker()
     if why != "still starting":
         WeightWatcher(source, 0, "v1")

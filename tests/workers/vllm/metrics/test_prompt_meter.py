@@ -3,7 +3,7 @@
 from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 
 
-def test_sources_add_up_to_the_prompt():
+def test_token_counts_by_kv_source_add_up_to_the_prompt_length():
     meter = PromptMeter()
     meter.count_prompt(100, 32, [16, 0, 32, 0])
     assert meter.take_counts() == {

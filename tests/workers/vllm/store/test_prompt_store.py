@@ -81,7 +81,7 @@ async def wait_for_counts(node, cached, pool="store0"):
 
 @pytest.mark.parametrize(("whole", "sizes"), [(WHOLE, (1, 2)), (WHOLE, (4, 1)), (WHOLE, (8, 2)), (LATENT, (2, 4))])
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_restarted_engine_of_another_size_hits_one_copy(cluster, whole, sizes, is_remote):
+async def test_engine_restarted_with_another_tp_size_hits_the_same_stored_blocks(cluster, whole, sizes, is_remote):
     async with Engine(cluster.folder / "a", sizes[0], whole, is_remote=is_remote) as first:
         assert await first.compute(range(5 * SIZE), [[3, 9, 4, 17, 1]]) == 0
         await wait_for_counts(cluster.node, 5)
@@ -113,7 +113,7 @@ async def test_engines_of_one_host_share_a_pool(cluster):
     assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
-async def test_hit_is_what_every_pool_has_and_the_rest_is_written(cluster):
+async def test_hit_is_the_prefix_that_all_pools_have_and_the_rest_is_stored(cluster):
     engine = await cluster.start(4, per_pool=2)
     await engine.compute(range(2 * SIZE), [[3, 9]])
     await engine.compute([*range(SIZE), *range(SIZE)], [[3, 5]])
@@ -171,7 +171,7 @@ async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
     assert not engine.pool.num_held
 
 
-async def test_prompt_that_grows_after_its_lookup_stores_the_tail_that_was_looked_up(cluster):
+async def test_prompt_that_grows_after_its_lookup_stores_the_window_of_its_original_length(cluster):
     engine = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)]))
     request = make_request(range(SIZE))
     await engine.add(request)
