@@ -53,7 +53,7 @@ class RunBacklog:
 
     def _run(self, end: Stored) -> Run | None:
         """Return the run that ends at ``end``. If one of its blocks was evicted, dequeue the run and return None."""
-        run = [end]
+        run = [self._stored[end.key][1]]  # The queue returns a copy of the event, but unchanged() compares identities.
         while len(run) < RUN_BLOCKS:
             parent = run[-1].parent
             if parent is None or parent not in self._stored:
