@@ -333,6 +333,7 @@ class Lease:
     of a value, and the sidecar holds the other blocks too if all are in memory.
 
     If the keys are hashes of ``names``, ``shard_salts`` has the salt with which each of :attr:`WorkerInfo.shards` hashed those.
+    With ``skip_objects``, the sidecar does not look for missing blocks in the object store.
     """
 
     owner: OwnerId
@@ -345,6 +346,7 @@ class Lease:
     names: tuple[str, ...] = ()
     shard_salts: tuple[str, ...] = ()
     key_salt: str = ""
+    skip_objects: bool = False
 
 
 @dataclass(frozen=True, slots=True)

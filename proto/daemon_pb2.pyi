@@ -663,6 +663,7 @@ class LeaseRequest(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     SHARD_SALTS_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
+    SKIP_OBJECTS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     source: _builtins.str
@@ -675,6 +676,8 @@ class LeaseRequest(_message.Message):
     """The only key is the head of a value. If all of that value is in memory, hold all of its blocks."""
     key_salt: _builtins.str
     """The extra key with which a client hashes prompts."""
+    skip_objects: _builtins.bool
+    """Do not look for missing blocks in the object store."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -696,10 +699,11 @@ class LeaseRequest(_message.Message):
         names: _abc.Iterable[_builtins.str] | None = ...,
         shard_salts: _abc.Iterable[_builtins.str] | None = ...,
         key_salt: _builtins.str = ...,
+        skip_objects: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key_salt", b"key_salt", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "source", b"source", "whole_value", b"whole_value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key_salt", b"key_salt", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "skip_objects", b"skip_objects", "source", b"source", "whole_value", b"whole_value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,13 +106,17 @@ class Bucket:
 
     async def has(self, name: str) -> bool:
         """Return whether the object exists."""
+        return await self.look_up(name) is not None
+
+    async def look_up(self, name: str) -> ObjectInfo | None:
+        """Like :meth:`inspect`, with a short timeout because a request is waiting."""
         # A store that has not failed also gets time to renew its token.
         seconds = _METADATA_SECONDS if self._cooldowns[BucketOperation.HAS].is_failing else 2 * _METADATA_SECONDS
+        call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:
-            await self._request(BucketOperation.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), seconds)
+            return _describe(await self._request(BucketOperation.HAS, call, seconds))
         except FileNotFoundError:
-            return False
-        return True
+            return None
 
     async def inspect(self, name: str) -> ObjectInfo | None:
         """Return an object's metadata, or None if it does not exist."""

@@ -3,6 +3,10 @@
 An object contains the blocks' bytes followed by one record per block. It is named after the key of its last block, which covers
 all earlier tokens, so concurrent writers produce interchangeable objects. The name's prefix identifies model, layout and format
 version, so a release never reads or deletes objects of another format.
+
+A hybrid model hits only where its window or state is stored, and needs every block up to there. A *short run* holds the blocks
+between the last full run and such a place. vLLM's windows and states, its *tails*, have runs of their own. The names of both
+kinds have a suffix, so earlier releases do not read them.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from kvferry.layout import Layout
 __all__ = ["RUN_BLOCKS", "Run", "build_trailer", "folder_of", "is_intact", "locate_extras", "name_of"]
 
 RUN_BLOCKS = 8
-"""Blocks per object. Longer runs amortize request latency, but the incomplete last run of a prefix is never uploaded. With 16
+"""Blocks per object. Longer runs amortize request latency, but the incomplete last run of most prefixes is left out. With 16
 concurrent requests at 30 ms latency, 8 is within 25% of the best throughput for both 128 KiB and 1 MiB blocks."""
 
 TRAILER_BYTES = RUN_BLOCKS * RECORD_BYTES
@@ -34,7 +38,7 @@ REFRESH_SECONDS = 12 * 3600
 Bytes = npt.NDArray[np.uint8]
 
 Run = tuple[Stored, ...]
-"""RUN_BLOCKS consecutive blocks of one prefix."""
+"""Consecutive blocks of one prefix or tail."""
 
 
 class Origin(NamedTuple):
@@ -60,18 +64,42 @@ def name_of(folder: str, keys: Sequence[BlockKey]) -> str:
     return f"{locate_extras(folder, last) if is_extra(last) else folder}/{last.hex()}"
 
 
+def name_short_run(folder: str, last: BlockKey) -> str:
+    """Return the object name of a run of fewer than RUN_BLOCKS blocks that ends with the block ``last``."""
+    return f"{locate_extras(folder, last)}/{last.hex()}.short"
+
+
+def name_tail_run(folder: str, boundary: BlockKey, index: int) -> str:
+    """Return the object name of one of the runs from :func:`split_tail`. ``boundary`` is the last key of the tail's prefix."""
+    return f"{folder}/{boundary.hex()}.tail{index}"
+
+
+def split_tail(tail: Run) -> list[Run]:
+    """Cut a tail into runs, starting at its end. Writers then agree on them even if one includes some earlier blocks."""
+    return [tail[max(0, end - RUN_BLOCKS) : end] for end in range(len(tail), 0, -RUN_BLOCKS)]
+
+
+def count_blocks(object_bytes: int, block_bytes: int) -> int:
+    """Return the number of blocks in an object of this size."""
+    return max(0, object_bytes - TRAILER_BYTES) // block_bytes
+
+
 def locate_extras(folder: str, page: BlockKey) -> str:
-    """Return the subfolder for those objects of SGLang's extra pools (windows and states) that end at ``page``."""
+    """Return the subfolder for the short runs, and the runs of SGLang's extra pools, that end at ``page``."""
     return f"{folder}/{get_page_id(page).hex()}"
 
 
 def build_trailer(run: Run, memory: Bytes, origin: Origin = UNKNOWN_ORIGIN) -> bytes:
-    """Return the object's trailer of checksum records. ``memory`` holds the run's blocks back to back."""
+    """Return the object's trailer of checksum records. ``memory`` holds the run's blocks back to back.
+
+    Empty records pad it to TRAILER_BYTES, so that an erase can find it without knowing the size of a block.
+    """
     contents = np.split(memory, len(run))
-    return b"".join(
+    records = b"".join(
         Record(place, block.key, block.parent, xxhash.xxh3_64_intdigest(content.data), origin.stamp, origin.tenant).packed()
         for place, (block, content) in enumerate(zip(run, contents, strict=True))
     )
+    return records.ljust(TRAILER_BYTES, b"\0")
 
 
 def read_origin(trailer: bytes) -> Origin:
@@ -79,10 +107,14 @@ def read_origin(trailer: bytes) -> Origin:
     return UNKNOWN_ORIGIN if record is None else Origin(record.tenant, record.turn)
 
 
+def read_keys(trailer: bytes) -> list[BlockKey]:
+    return [record.key for record in read_records(trailer)]
+
+
 def is_intact(data: Bytes, keys: Sequence[BlockKey], block_bytes: int) -> bool:
     """Return whether a downloaded object has the expected size, keys and checksums."""
     size = len(keys) * block_bytes
-    if len(data) != size + len(keys) * RECORD_BYTES:
+    if not keys or len(data) != size + TRAILER_BYTES:
         return False
     records = list(read_records(data[size:].tobytes()))
     contents = np.split(data[:size], len(keys))

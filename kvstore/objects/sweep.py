@@ -13,7 +13,7 @@ from typing import TypeVar
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.disk.records import NO_TENANT
 from kvferry.kvstore.objects.bucket import Bucket, ObjectInfo
-from kvferry.kvstore.objects.runs import RUN_BLOCKS, TRAILER_BYTES, Origin, read_origin
+from kvferry.kvstore.objects.runs import RUN_BLOCKS, TRAILER_BYTES, Origin, read_keys, read_origin
 from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.stamps import SECOND
 from kvferry.kvstore.value_heads import VALUES_MODEL
@@ -21,7 +21,7 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 T = TypeVar("T")
 
 _FOLDER = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
-_NAME = re.compile(rf"{_FOLDER.pattern}(/[0-9a-f]{{12}})?/[0-9a-f]{{32}}")
+_NAME = re.compile(rf"{_FOLDER.pattern}(/[0-9a-f]{{12}})?/[0-9a-f]{{32}}(\.short|\.tail\d+)?")
 _MAX_REQUESTS = 64
 _CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
 
@@ -29,13 +29,14 @@ _CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
 class BucketSweep:
     """Deletes the objects that were written before the erases in ``floors``. Raises KvferryError.
 
-    For each deleted object, it calls ``on_erased`` with the digest of the weights, and with the tenant if it had to read that.
+    For each deleted object, it calls ``on_erased`` with the digest of the weights, the tenant if it had to read that, and the
+    number of blocks.
 
     Attributes:
         left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
     """
 
-    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str, int | None], None]) -> None:
+    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str, int | None, int], None]) -> None:
         self.left: Counter[tuple[str, bool]] = Counter()
         self._bucket = bucket
         self._floors = floors
@@ -89,18 +90,23 @@ class BucketSweep:
         # The object's modification time can prove that it is erased without reading it. That time also overrules the timestamp of
         # a writer whose clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        if written_by < self.find_stamp(found.name, None):
+        is_full_run = "." not in found.name  # Only the trailer tells how many blocks another object has.
+        if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)
-        elif (origin := await fetch_origin(self._bucket, found)) is None:
             return
-        elif min(origin.stamp, written_by) < self.find_stamp(found.name, origin.tenant):
-            await self._remove(found, origin.tenant)
+        trailer = await self._bucket.read_end(found, TRAILER_BYTES)
+        if trailer is None:
+            return
+        origin = read_origin(trailer)
+        num_blocks = RUN_BLOCKS if is_full_run else len(read_keys(trailer))
+        if min(origin.stamp, written_by) < self.find_stamp(found.name, origin.tenant):
+            await self._remove(found, origin.tenant, num_blocks)
         else:
-            self.left[_get_weights(found.name), origin.tenant != NO_TENANT] += RUN_BLOCKS
+            self.left[_get_weights(found.name), origin.tenant != NO_TENANT] += num_blocks
 
-    async def _remove(self, found: ObjectInfo, tenant: int | None = None) -> None:
+    async def _remove(self, found: ObjectInfo, tenant: int | None = None, num_blocks: int = RUN_BLOCKS) -> None:
         await self._bucket.remove(found.name)
-        self._on_erased(_get_weights(found.name), tenant)
+        self._on_erased(_get_weights(found.name), tenant, num_blocks)
 
 
 async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:

@@ -137,6 +137,7 @@ def test_continuous_audit_evicts_wrong_kv_from_the_store(servers, pair):
 @pytest.mark.healthy_fleet
 def test_windows_are_evicted_with_their_prefix(tmp_path):
     prompt = draw("window", 325)
+    num_objects = 1 + 2 + 5  # The batches have 7 and 13 pages of main KV, and 39 blocks of the window.
 
     def count_blocks():
         [instance] = call(router.url, "ListInstances", instance="prefill")["instances"]
@@ -156,7 +157,7 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
         with servers.planting(when="computed", kind="foreign", layer=1, block=18):  # That layer has a window.
             prefill.generate(prompt, 1).raise_for_status()
         flush(prefill)
-        wait_until(lambda: count_blocks()[1] >= 1 + 4, "a window is uploaded")
+        wait_until(lambda: count_blocks()[1] >= num_objects, "a window is uploaded")
         run_audited(pair, lambda: router.generate(prompt, 2), "wrong")
         [event] = [each for each in call(router.url, "ListEvents")["events"] if each["kind"] == "audit"]
         assert "No store has the blocks" in event["message"]
@@ -170,11 +171,13 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
         other = draw("other", 325)
         prefill.generate(other, 1).raise_for_status()
         flush(prefill)
-        wait_until(lambda: count_blocks() == (before[0] + 20 + 39, before[1] + 1 + 4), "the prompt and its window are stored")
+        wait_until(
+            lambda: count_blocks() == (before[0] + 20 + 39, before[1] + num_objects), "the prompt and its window are stored"
+        )
         for tokens, tier in (other, ""), (other[: 7 * 16], ""), (other, "object"):  # The window starts a second batch.
             call(router.url, "EvictPrefix", prefix={"token_ids": tokens}, tier=tier)
         assert count_blocks() == before
-        check_passes(router.url, ("memory",), select("memory"))
+        check_passes(router.url, ("memory", "object"), select("memory", "object"))
         assert count_blocks() == before
 
 

@@ -49,10 +49,10 @@ def test_verify_passes_with_stored_states_and_finds_a_flipped_bit(tmp_path):
         router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
         flags = *FLAGS, "--chunked-prefill-size=128"
         options = {"router": router, **ENVIRONMENT, **servers.audit_options}
-        disk = f"--disk-dir={tmp_path / 'disk'}", "--disk-bytes=64MiB"
+        disk = f"--disk-dir={tmp_path / 'disk'}", "--disk-bytes=64MiB", f"--object-url={tmp_path / 'objects'}"
         prefill = servers.start_instance("prefill", "prefill", *flags, has_store=True, disk=disk, **options)
         decode = servers.start_instance("decode", "decode", *flags, **options)
         servers.verify_fleet(prefill.wait(), decode.wait())
-        check_passes(router.wait().url, ("hand-off", "speed", "memory", "disk", "load"))
+        check_passes(router.wait().url, ("hand-off", "speed", "memory", "disk", "object", "load"))
         with servers.planting(when="loaded", kind="state bit", layer=2, block=0):
             assert find_faults(router.url, "disk") == {("prefill-0", 0, "layer 2", 20, "store")}

@@ -120,6 +120,10 @@ async def audited(fleet, outcome):
     assert await count() - before == {outcome: 1}
 
 
+def list_objects(fleet):
+    return [path for path in (fleet.folder / "objects").rglob("*") if path.is_file()]
+
+
 def check_compared_exactly(report):
     for row in json.loads(report)["results"]:
         if row["check"] in ("hand-off", "memory", "disk", "peer", "object"):
@@ -129,7 +133,7 @@ def check_compared_exactly(report):
 
 async def test_verify_passes_and_cleans_up(fleet):
     report = check_passes(fleet.url, (*CHECKS, "disk", "object"))
-    assert not [path for path in (fleet.folder / "objects").rglob("*") if path.is_file()]
+    assert not list_objects(fleet)
     check_compared_exactly(report)
     assert '"tensor_parallel_size": "2"' in report
     assert not any(secret in report for secret in ("127.0.0.1", str(fleet.folder), ADMIN_KEY))
@@ -224,12 +228,15 @@ async def beside_nixl(tmp_path_factory):
     """A Mamba hybrid, with kvferry listed before NIXL."""
     folder = tmp_path_factory.mktemp("nixl")
     with mock.patch.dict(os.environ, TUNED_UCX, VLLM_SSM_CONV_STATE_LAYOUT="DS", KVFERRY_TEST_UNFIX=f"{folder}/unfix"):
-        async with start_fleet(folder, tiny_hybrid(folder / "model"), configure_beside_nixl, *[CACHING_MAMBA] * 2) as started:
+        model = tiny_hybrid(folder / "model")
+        tiers = [f"--object-url={folder}/objects"]
+        async with start_fleet(folder, model, configure_beside_nixl, CACHING_MAMBA, CACHING_MAMBA, tiers) as started:
             yield started
 
 
 async def test_verify_passes_beside_nixl(beside_nixl):
-    check_passes(beside_nixl.url, CHECKS)
+    check_passes(beside_nixl.url, (*CHECKS, "object"))
+    assert not list_objects(beside_nixl)
     assert await beside_nixl.decode.read_metric("nixl_bytes_transferred_count")
 
 
@@ -308,9 +315,11 @@ async def test_other_models_are_audited(tmp_path, monkeypatch, name):
     if name == "latent":  # The CPU's kernel cannot read a block-major cache.
         monkeypatch.setenv("VLLM_KV_CACHE_LAYOUT", "HND")
     make_model, flags, prefill_flags = OTHER_MODELS[name]
+    tiers = {"object": f"--object-url={tmp_path}/objects"} if name == "windows" else {}
     async with start_fleet(
-        tmp_path, make_model(tmp_path / "model"), configure_staged, f"{flags} {prefill_flags}", flags
+        tmp_path, make_model(tmp_path / "model"), configure_staged, f"{flags} {prefill_flags}", flags, tiers.values()
     ) as fleet:
-        check_passes(fleet.url, CHECKS)
+        check_passes(fleet.url, (*CHECKS, *tiers))
+        assert not list_objects(fleet)
         async with planting(fleet.decode, "foreign", position=1):
             assert get_place(audit(fleet.url, PAIR, make_prompts(name, 1, 70)[0])) == ("decode", 0, LAYER, 1, "hand-off")

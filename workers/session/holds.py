@@ -73,6 +73,7 @@ class Hold:
         names: Sequence[str] = (),
         shard_salts: Sequence[str] = (),
         key_salt: str = "",
+        skip_objects: bool = False,
     ) -> tuple[BlockId, ...]:
         """Hold the longest available prefix for reading. The arguments are those of :class:`Lease`."""
         request = Lease(
@@ -86,6 +87,7 @@ class Hold:
             tuple(names),
             tuple(shard_salts),
             key_salt,
+            skip_objects,
         )
         self.blocks = await self._ask_until_admitted(api.LEASE, request, _PULL_SECONDS if source else _CALL_SECONDS)
         self._may_hold = bool(self.blocks)

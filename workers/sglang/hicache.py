@@ -104,7 +104,8 @@ class KvferryStorage(HiCacheStorage):
             lookup = partial(self._look_up_extra, transfer.name)
             stored = keys[: hits[_KV]]
             if transfer.hit_policy == "trailing_pages":
-                found = find_window_ends(stored[: max(ends, default=0)], max(1, len(transfer.keys or ())), lookup)
+                window = max(1, len(transfer.keys or ()))
+                found = find_window_ends(stored[: max(ends, default=0)], window, lookup, partial(lookup, skip_objects=True))
             else:
                 found = set(range(1, lookup(stored) + 1)) if transfer.hit_policy == "all_pages" else set()
             hits[transfer.name] = max(found, default=0)
@@ -172,8 +173,8 @@ class KvferryStorage(HiCacheStorage):
         num_copied = self._count(partial(method, keys, pages))
         return [index < num_copied for index in range(len(keys))]
 
-    def _look_up_extra(self, name: str, keys: Sequence[str]) -> int:
-        return self._count(partial(self._extras[name].lookup, keys)) if keys else 0
+    def _look_up_extra(self, name: str, keys: Sequence[str], *, skip_objects: bool = False) -> int:
+        return self._count(partial(self._extras[name].lookup, keys, skip_objects=skip_objects)) if keys else 0
 
     def _copy_extra(self, transfer: Any, *, is_write: bool) -> list[bool]:
         keys = transfer.keys or []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from kvferry.cli.verify.continuations import plan_continuations
 from kvferry.cli.verify.jobs import Job
@@ -32,7 +33,6 @@ NUM_LOAD_PROMPTS = 9
 
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
-_STORED_TOKENS = (1, 512, _OBJECT_TOKENS)
 _DIRECTORY_SECONDS = 2.5  # Sidecars report new blocks to the directory every second.
 _MAX_PEERS = 4
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
@@ -47,8 +47,17 @@ _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode i
 _NOT_READ = (
     "the instance computed the prompt instead, as it does if that is faster or the blocks are corrupt; see its sidecar's log"
 )
-_NO_WHOLE_OBJECTS = f"a hit needs this model's whole window or state, but objects hold only complete runs of {RUN_BLOCKS} blocks"
 _OTHER_KEYS = "their stores share no blocks, because their weights, block sizes or KV formats differ"
+
+
+class _Attempt(NamedTuple):
+    """A try to read a stored prompt. No call reports when a window or state is uploaded, so that gets ``upload_seconds``."""
+
+    min_tokens: int
+    upload_seconds: float
+
+
+_ATTEMPTS = (_Attempt(1, 0.3), _Attempt(512, 2.0), _Attempt(_OBJECT_TOKENS, 10.0))
 
 
 def plan_jobs(session: Session) -> list[Job]:
@@ -156,17 +165,17 @@ async def _check_peers(session: Session, peers: Sequence[str], route: Sequence[E
 async def _check_store(session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint]) -> list[Row]:
     """Try longer prompts until one is read. A sidecar skips a read that saves little time, and gives up on a slow one."""
     rows: list[Row] = []
-    for num_tokens in _STORED_TOKENS:
-        rows = await _read_stored(session, check, label, writer, route, num_tokens)
+    for attempt in _ATTEMPTS:
+        rows = await _read_stored(session, check, label, writer, route, attempt)
         if rows[0].detail != _NOT_READ:
             break
     return rows
 
 
 async def _read_stored(
-    session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint], num_tokens: int
+    session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint], attempt: _Attempt
 ) -> list[Row]:
-    """Store a prompt of at least ``num_tokens``, leave it only where ``check`` says, and read it with a similar request.
+    """Store a prompt, leave it only where ``check`` says, and read it with a similar request.
 
     That request is handed off if the reader has a partner, because connectors then shorten some prompts.
     """
@@ -175,7 +184,7 @@ async def _read_stored(
     instance = session.instances[reader]
     block = max(each.block_tokens for each in engines[:2])
     min_tokens = _MIN_SGLANG_HIT_TOKENS if instance.engine == "sglang" else 2 * block
-    wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else max(min_tokens, num_tokens)
+    wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else max(min_tokens, attempt.min_tokens)
     stored_tail = max(MAX_LOOKAHEAD_TOKENS, block // 4)
     num_blocks = min(-(-wanted // block), (find_max_length(engines) - stored_tail - 1) // block)
     if num_blocks < (RUN_BLOCKS if check is Check.OBJECT else 1):
@@ -188,7 +197,7 @@ async def _read_stored(
         kept = written.kept if written.HasField("kept") else None
         if kept is None and written.outcome != "right":
             return [judge_route(check.value, label, [*answers, written])]
-        if missed := await _isolate(session, check, writer.name, stored, num_blocks):
+        if missed := await _isolate(session, check, writer.name, stored, num_blocks, attempt.upload_seconds):
             return [judge_route(check.value, label, answers, missed)]
         prompt = stored[: num_blocks * block + tail]
         if instance.engine == "sglang":  # With one token per page, it stores a recurrent state only at the prompt's very end.
@@ -197,27 +206,28 @@ async def _read_stored(
     if was_loaded(answers[0], reader, "store"):
         return [judge_route(check.value, label, answers)]
     row = judge_route(check.value, label, answers, _NOT_READ)
-    if row.detail == _NOT_READ:
-        if check is Check.PEER and await session.has_other_keys(reader, writer.name, prompt):
-            return [Row(check.value, label, SKIPPED, _OTHER_KEYS)]
-        if check is Check.OBJECT and session.engines[reader].details.get("hybrid_cache"):
-            return [Row(check.value, label, SKIPPED, _NO_WHOLE_OBJECTS)]
+    if row.detail == _NOT_READ and check is Check.PEER and await session.has_other_keys(reader, writer.name, prompt):
+        return [Row(check.value, label, SKIPPED, _OTHER_KEYS)]
     return [row]
 
 
-async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int) -> str:
+async def _isolate(
+    session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int, upload_seconds: float
+) -> str:
     """Evict a prompt from the tiers that could serve it in place of the one under test. Return what went wrong, if anything."""
     model = session.instances[name].model
-    has_objects = "object" in session.list_tiers(name) and num_blocks >= RUN_BLOCKS
+    has_objects = "object" in session.list_tiers(name)
     for tier in ["host"] + ["disk"] * (check is Check.DISK) + ["object"] * (check is Check.OBJECT):
         if not await session.wait_for_tier(name, tokens, tier):
             return f"the prompt did not reach the {tier} tier" + "; --disk-write back delays that" * (tier == "disk")
-    if has_objects and check in (Check.DISK, Check.PEER):
+    if has_objects and check in (Check.DISK, Check.PEER) and num_blocks >= RUN_BLOCKS:
         await session.wait_for_tier(name, tokens, "object")  # An upload must not follow the eviction. There may be none.
+    if has_objects and check is not Check.MEMORY:
+        await asyncio.sleep(upload_seconds)
     if check in (Check.DISK, Check.OBJECT):
         await session.evict_whole(name, tokens, "host" if check is Check.DISK else "")
     if has_objects and check in (Check.DISK, Check.PEER):
-        await session.evict(model, tokens, "object", name)
+        await session.evict_objects(model, tokens, name)
     if check is Check.PEER:
         await asyncio.sleep(_DIRECTORY_SECONDS)
     return ""

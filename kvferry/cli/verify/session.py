@@ -190,6 +190,11 @@ class Session:
                 raise ConfigError("a prompt could not be evicted", why=why)
             await asyncio.sleep(_POLL_SECONDS)
 
+    async def evict_objects(self, model: str, tokens: Sequence[int], name: str) -> None:
+        """Delete a prompt's objects if it has any. The router would log an eviction that finds nothing as failed."""
+        if await self._count_blocks(model, tokens, "object", name):
+            await self.evict(model, tokens, "object", name)
+
     async def clean_up(self) -> str:
         """Remove the run's blocks from all stores. Return why some may be left, if so."""
         tiers = {tier for name in self.instances for tier in self.list_tiers(name)}

@@ -8,7 +8,7 @@ ones, which select a partition in Redis. One in 2^32 other keys has it by chance
 
 from __future__ import annotations
 
-from kvferry.keys import BlockKey
+from kvferry.keys import BlockKey, Fingerprint
 
 __all__ = ["is_tail", "mark_tail"]
 
@@ -23,3 +23,8 @@ def mark_tail(key: BlockKey) -> BlockKey:
 
 def is_tail(key: BlockKey) -> bool:
     return key[_START:_END] == _MARKER
+
+
+def may_have_tails(fingerprint: Fingerprint) -> bool:
+    """Return whether a store with this fingerprint holds the blocks of a hybrid model on vLLM."""
+    return ", windows (" in fingerprint.dtype

@@ -20,7 +20,7 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.ledger import LEDGER_NAME, Ledger
-from kvferry.kvstore.objects.runs import REFRESH_SECONDS, RUN_BLOCKS, Origin
+from kvferry.kvstore.objects.runs import REFRESH_SECONDS, Origin
 from kvferry.kvstore.objects.sweep import BucketSweep
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.stamps import SECOND
@@ -143,7 +143,7 @@ class BucketFloors:
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
         erases = {floor: cutoff for floor, cutoff in cutoffs.items() if not floor.scope.marker}
-        own = BucketSweep(self.bucket, {floor.scope: cutoff for floor, cutoff in erases.items()}, self._count_erased)
+        own = BucketSweep(self.bucket, {floor.scope: cutoff for floor, cutoff in erases.items()}, self._eraser.count)
         try:
             if erases:
                 await self._sweep_in_turn({floor.scope: floor.stamp for floor in erases})
@@ -168,7 +168,7 @@ class BucketFloors:
                 has_claim = await self._sync()
                 await asyncio.sleep(_SETTLE_SECONDS if has_claim else _RETRY_SECONDS)
                 if has_claim and await self._sync() and (pending := find_pending()):
-                    sweep = BucketSweep(self.bucket, pending, self._count_erased)
+                    sweep = BucketSweep(self.bucket, pending, self._eraser.count)
                     await sweep.sweep_all(await self._measure_clock_lead())
                     self._eraser.left = sweep.left
                     self._note_swept(pending)
@@ -199,6 +199,3 @@ class BucketFloors:
     def _note_swept(self, swept: Mapping[Scope, int]) -> None:
         for scope, stamp in swept.items():
             self._swept[scope] = max(stamp, self._swept.get(scope, 0))
-
-    def _count_erased(self, weights: str, tenant: int | None) -> None:
-        self._eraser.count(weights, tenant, RUN_BLOCKS)

@@ -40,6 +40,7 @@ from kvferry.kvstore.daemon.order.sweeper import Sweeper
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.joint_writes import JointWrites
 from kvferry.kvstore.daemon.pools.members import Members
+from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
 from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
@@ -240,7 +241,9 @@ class CacheServices:
             named = Named(request.names, request.shard_salts) if request.names else None
             # An engine leases only tails (a hybrid model's window or state), and recomputes those rather than wait for a busy
             # store.
-            held = await self._restorer.acquire(wanted, hits_only=True, waits=request.after is None, named=named)
+            held = await self._restorer.acquire(
+                wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
+            )
         self.members.require(request.owner)
         self._delay_value_after_freeze(request, held.blocks)
         if held.blocks and checked != (node.order.version, store.position) and node.gate.is_dead(keys[0]):
@@ -420,7 +423,14 @@ class CacheServices:
         if self._node.disk is not None:
             self._node.disk.wake()
         if after is not None:
-            store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
+            self._add_tail(store, request.owner, after, len(store.blocks_of(request.owner)))
+
+    def _add_tail(self, store: Store, owner: OwnerId, boundary: BlockKey, num_blocks: int) -> None:
+        """Record the owner's stored blocks as the tail at ``boundary``, and upload it once it has all of its ``num_blocks``."""
+        keys = store.ask(lambda pool, _: pool.keys_of(owner))
+        store.ask(lambda pool, _: pool.add_tail(boundary, keys))
+        if self._node.objects is not None and len(keys) == num_blocks:
+            self._node.objects.note_tail(boundary, keys)
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
@@ -439,7 +449,7 @@ class CacheServices:
             yield
         finally:
             store.ask(lambda pool, _: pool.tree.anchors.pop(keys[0], None))
-        store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
+        self._add_tail(store, request.owner, after, len(keys))
 
     async def _pull(self, request: Lease) -> None:
         """Read and cache the missing blocks, if the source has all of them."""

@@ -16,11 +16,11 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from functools import partial
 from itertools import count
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
-from kvferry.common.protocol.extra_keys import may_have_extras
+from kvferry.common.protocol.extra_keys import is_extra
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
@@ -40,12 +40,17 @@ from kvferry.kvstore.objects.runs import (
     Origin,
     Run,
     build_trailer,
+    count_blocks,
     folder_of,
     is_intact,
-    locate_extras,
     name_of,
+    name_short_run,
+    name_tail_run,
+    read_keys,
     read_origin,
+    split_tail,
 )
+from kvferry.kvstore.objects.search import BucketSearch
 from kvferry.kvstore.objects.sweep import fetch_origin, run_each
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
 from kvferry.kvstore.order.stamps import SECOND
@@ -86,13 +91,21 @@ class _Owner(Protocol):
     def serves(self, store: Store, /) -> bool: ...
 
 
+class _Download(NamedTuple):
+    """A verified object. ``memory`` starts with the blocks of ``keys``."""
+
+    keys: Sequence[BlockKey]
+    memory: Bytes
+
+
 class _Pool:
     """The tier's state for one pool generation."""
 
-    def __init__(self, store: Store, arena: Bytes, now: float) -> None:
+    def __init__(self, store: Store, arena: Bytes, bucket: Bucket, now: float) -> None:
         layout = store.layout
         self.store = store
         self.folder = folder_of(store.stored_layout, store.fingerprint)
+        self.search = BucketSearch(bucket, self.folder, store.fingerprint, layout.block_bytes)
         self.backlog = PendingRuns(store, partial(is_head, arena, layout))
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
@@ -151,13 +164,12 @@ class ObjectTier:
             return stored
         is_repeated = keys[stored] in self._interrupted
         self._interrupted.pop(keys[stored], None)
-        keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
-        if (min_blocks := self.find_min_blocks(len(keys), stored)) is None:
-            return stored
+        if not pool.search.has_short_runs:
+            keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
         try:
-            if not await self.has_run(pool.folder, keys[:min_blocks]):
+            if not (names := await self._plan_restore(pool, keys, stored)):
                 return stored
-            return await self._restore(pool, keys, stored, namespace)
+            return await self._restore(pool, keys, stored, namespace, names)
         except asyncio.CancelledError:
             num_cached = pool.store.count_prefix(keys)
             if num_cached > stored or not is_repeated:
@@ -170,15 +182,19 @@ class ObjectTier:
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
         """Check in the background that the bucket still has the cached part of a prefix."""
-        if len(keys) >= RUN_BLOCKS and (pool := self._current()) is not None and not pool.has_only_values:
+        pool = self._current()
+        if pool is not None and not pool.has_only_values and len(keys) >= (1 if pool.search.has_batches else RUN_BLOCKS):
             pool.rechecks.add(pool.backlog.select_ends(keys))
+
+    def note_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
+        """Upload in the background, unless the bucket has it, a whole tail that has just been stored or read."""
+        if keys and (pool := self._current()) is not None:
+            pool.backlog.add_tail(boundary, keys)
 
     def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
         """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
-        computing = self._node.costs.computing()
-        if not self._cost.pays(computing) or not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
+        if (break_even := self._find_break_even()) is None:
             return None
-        break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
         min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
         return min_blocks if min_blocks <= num_keys else None
 
@@ -201,7 +217,7 @@ class ObjectTier:
         """
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if await self._bucket.has(name_of(folder, keys)):
-                return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
+                return await self._learn_erases()
         return False
 
     async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
@@ -217,39 +233,49 @@ class ObjectTier:
 
     async def count_stored(self, keys: Sequence[BlockKey]) -> int:
         """Estimate by binary search how many leading blocks the bucket has. A slow or failing bucket gives a lower bound."""
-        low = 0
-        high = len(keys) // RUN_BLOCKS
-        pool = self._current()
+        if (pool := self._current()) is None:
+            return 0
+        num_stored = 0
         with contextlib.suppress(KvferryError, TimeoutError):
             async with asyncio.timeout(_READ_SECONDS):
-                while pool is not None and low < high and self._bucket.works(BucketOperation.HAS):
-                    middle = (low + high + 1) // 2
-                    exists = await self._bucket.has(name_of(pool.folder, keys[: middle * RUN_BLOCKS]))
-                    low, high = (middle, high) if exists else (low, middle - 1)
-        return low * RUN_BLOCKS
+                while self._bucket.works(BucketOperation.HAS):
+                    max_runs = (len(keys) - num_stored) // RUN_BLOCKS
+                    while max_runs:
+                        num_runs = (max_runs + 1) // 2
+                        end = num_stored + num_runs * RUN_BLOCKS
+                        if await self._bucket.has(name_of(pool.folder, [keys[end - 1]])):
+                            num_stored = end
+                            max_runs -= num_runs
+                        else:
+                            max_runs = num_runs - 1
+                    if not pool.search.has_short_runs or not (found := await pool.search.find_run(keys, num_stored)):
+                        break
+                    num_stored = found.end
+        return num_stored
 
     async def delete(self, keys: Sequence[BlockKey], first_block: int) -> int:
         """Delete a prefix's objects from the one with ``first_block`` on, and return their blocks. Raises KvferryError."""
         if (pool := self._current()) is None:
             return 0
-        has_extras = may_have_extras(pool.store.fingerprint)
-        first_end = first_block // RUN_BLOCKS * RUN_BLOCKS + RUN_BLOCKS - 1
-        # SGLang's HiCache stores a prefix in batches, so its objects can end at any page.
-        ends = keys[first_block:] if has_extras else keys[first_end::RUN_BLOCKS]
+        search = pool.search
         existed: list[bool | None] = []
+        other_blocks: list[int] = []
 
-        async def delete_runs(end: BlockKey) -> None:
-            existed.append(await self._bucket.remove_existing(name_of(pool.folder, [end])))
-            for name in await self._bucket.list_names(locate_extras(pool.folder, end)) if has_extras else ():
-                await self._bucket.remove(name)
-                existed.append(True)
+        async def delete_runs(index: int) -> None:
+            if search.has_batches or (index + 1) % RUN_BLOCKS == 0:
+                existed.append(await self._bucket.remove_existing(name_of(pool.folder, [keys[index]])))
+            for found in reversed(await search.list_dependents(keys[index])):
+                await self._bucket.remove(found.name)
+                other_blocks.append(count_blocks(found.nbytes, pool.store.layout.block_bytes))
 
+        ends = [index for index in range(first_block, len(keys)) if search.has_short_runs or (index + 1) % RUN_BLOCKS == 0]
         # Delete from the end of the prefix, so that the rest can still be found if the deletion fails.
         await run_each(delete_runs, ends[::-1])
-        if None in existed and True not in existed and not await self._bucket.may_read():
+        num_blocks = existed.count(True) * RUN_BLOCKS + sum(other_blocks)
+        if None in existed and not num_blocks and not await self._bucket.may_read():
             why = "it accepted the deletion, but answers 403 to reads"
             raise PeerUnavailableError("cannot tell whether the object store had the prefix", why=why, hint="Grant s3:GetObject.")
-        return existed.count(True) * RUN_BLOCKS
+        return num_blocks
 
     async def run(self) -> None:
         """Upload cached blocks until cancelled."""
@@ -259,7 +285,7 @@ class ObjectTier:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def flush(self) -> None:
-        """Wait until the pool's complete runs are uploaded, or until the bucket fails."""
+        """Wait until the pool's queued runs are uploaded, or until the bucket fails."""
         while (pool := self._current()) is not None and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
             if not await self._find_due(pool, 1):
                 return
@@ -270,24 +296,75 @@ class ObjectTier:
         self._bucket.close()
         await asyncio.to_thread(self._threads.shutdown)
 
-    async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> int:
-        if not self._node.serves(pool.store):  # A new generation may own the arena by now.
-            return stored
-        owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
+    def _find_break_even(self) -> int | None:
+        """Return the fewest blocks that are faster to restore than to compute, or None if the bucket is too slow or failing."""
+        computing = self._node.costs.computing()
+        if not self._cost.pays(computing) or not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
+            return None
+        return max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
+
+    async def _learn_erases(self) -> bool:
+        """Return whether this sidecar knows the bucket's erases, after reading them if necessary."""
+        return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
+
+    async def _plan_restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int) -> list[str]:
+        """Return the objects to read for the blocks after ``keys[:stored]``, or none if a restore would not pay off."""
+        if not pool.search.has_short_runs:
+            min_blocks = self.find_min_blocks(len(keys), stored)
+            if min_blocks is None or not await self.has_run(pool.folder, keys[:min_blocks]):
+                return []
+            return _name_full_runs(pool, keys, stored - stored % RUN_BLOCKS)
+        # A window or state always pays off, because its whole prefix would be computed again without it.
+        if not (is_extra(keys[0]) or pool.backlog.is_tail(keys[0])):
+            break_even = self._find_break_even()
+            if break_even is None or len(keys) - stored < break_even:
+                return []
+        names = await self._search(pool, keys, stored)
+        return names if names and await self._learn_erases() else []
+
+    async def _search(self, pool: _Pool, keys: Sequence[BlockKey], stored: int) -> list[str]:
+        """Return the objects that are likely to have the blocks after ``keys[:stored]``, in a pool that has short runs."""
+        if not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
+            return []
+        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
+            if pool.backlog.is_tail(keys[0]):
+                boundary = pool.store.ask(lambda blocks, _: blocks.tree.anchors.get(keys[0]))
+                names = await pool.search.find_tail(boundary, len(keys)) if boundary else []
+                # Earlier releases uploaded a tail like a prefix, so they may have left one that consists of full runs.
+                if names or len(keys) % RUN_BLOCKS:
+                    return names
+            if found := await pool.search.find_run(keys, stored):
+                return [found.name, *_name_full_runs(pool, keys, found.end)]
+        return []
+
+    async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace, names: list[str]) -> int:
+        """Read the objects ``names``, and then any short or shifted runs that continue them. Return the cached length."""
+        store = pool.store
         started = self._clock.now()
         deadline = started + _READ_SECONDS
-        try:
-            read = partial(self._read, pool, keys, deadline=deadline, tenant=hash_tenant(namespace))
-            restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
-        except KvferryError:  # A bucket error counts as a miss. The bucket client has logged it.
-            return stored
-        finally:
-            pool.store.release(owner, wanted=True)
-        self.record_restore(pool.store, len(restored), started)
+        num_restored = 0
+        while names and self._node.serves(store):  # A new generation may own the arena by now.
+            owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
+            read = partial(self._read, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
+            names = []
+            try:
+                restored = await fill(store, self._arena, owner, keys, stored, read, namespace=namespace)
+                num_restored += len(restored)
+                has_advanced = restored.stop > stored
+                stored = restored.stop
+                if has_advanced and pool.search.has_short_runs and not pool.backlog.is_tail(keys[0]):
+                    stored = store.count_prefix(keys)  # Memory may already have the next batch.
+                    if self._clock.now() < deadline:
+                        names = await self._search(pool, keys, stored)
+            except KvferryError:  # A bucket error counts as a miss. The bucket client has logged it.
+                return stored
+            finally:
+                store.release(owner, wanted=True)
+        self.record_restore(store, num_restored, started)
         # The comparison with the deadline has a margin, because a timer may fire slightly early.
-        if restored and self._clock.now() >= deadline - _LATENCY_SECONDS:
-            self._note_interruption(keys, restored.stop)
-        return restored.stop
+        if num_restored and self._clock.now() >= deadline - _LATENCY_SECONDS:
+            self._note_interruption(keys, stored)
+        return stored
 
     def _note_interruption(self, keys: Sequence[BlockKey], num_cached: int) -> None:
         if num_cached < len(keys):
@@ -310,7 +387,7 @@ class ObjectTier:
         """Return the state for the current pool generation, or None if there is none."""
         store = self._node.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
-            self._pool = _Pool(store, self._arena, self._clock.now())
+            self._pool = _Pool(store, self._arena, self._bucket, self._clock.now())
         return self._pool if store is not None else None
 
     async def _upload_backlog(self, pool: _Pool) -> None:
@@ -329,20 +406,36 @@ class ObjectTier:
         del pool.spare_buffers[MIN_UPLOADS:]
 
     async def _upload(self, pool: _Pool, run: Run) -> None:
-        """Upload a run unless it exists and is recent. After a failure, it stays in the backlog."""
-        name = name_of(pool.folder, [run[-1].key])
+        """Upload a run or a tail unless it exists and is recent. After a failure, it stays in the backlog."""
+        objects = _name_objects(pool, run)
         try:
-            if await self._is_uploaded(pool, run, name) or await self._write(pool, run, name):
+            if await self._are_uploaded(pool, objects) or await self._write_all(pool, objects):
                 pool.backlog.remove(run)
                 return
         except KvferryError:  # The bucket client has logged the failed upload.
             pool.window.record_failure()
         await asyncio.sleep(_POLL_SECONDS)  # Pause before a failed upload is retried.
 
+    async def _are_uploaded(self, pool: _Pool, objects: dict[str, Run]) -> bool:
+        for name, run in objects.items():
+            if not await self._is_uploaded(pool, run, name):
+                return False
+        return True
+
+    async def _write_all(self, pool: _Pool, objects: dict[str, Run]) -> bool:
+        """Write all objects of a tail, including those that exist, which another writer may have cut differently."""
+        for name, run in objects.items():
+            if not await self._write(pool, run, name):
+                return False
+        return True
+
     async def _is_uploaded(self, pool: _Pool, run: Run, name: str) -> bool:
         """Return whether the bucket has a run that is neither erased nor about to expire."""
         found = await self._bucket.inspect(name)
         if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
+            return False
+        # Another writer's batch may have ended at the same block, but started later.
+        if count_blocks(found.nbytes, pool.store.layout.block_bytes) < len(run):
             return False
         if not (floor := self._find_floor(pool, self._describe_origin(pool, run).tenant)):
             return True
@@ -366,7 +459,7 @@ class ObjectTier:
             return False
         started = self._clock.now()
         with floors.uploading(name, origin) if floors else contextlib.nullcontext():
-            await self._bucket.write(name, (buffer.memory.data, records))
+            await self._bucket.write(name, (buffer.memory[: len(run) * pool.store.layout.block_bytes].data, records))
         pool.window.record_success(self._clock.now() - started)
         pool.spare_buffers.append(buffer)
         pool.rechecks.record_upload()
@@ -392,15 +485,14 @@ class ObjectTier:
             self._pool.spare_buffers.clear()
 
     async def _read(
-        self, pool: _Pool, keys: Sequence[BlockKey], first: int, deadline: float, tenant: int
+        self, pool: _Pool, keys: Sequence[BlockKey], names: Sequence[str], first: int, deadline: float, tenant: int
     ) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Yield (buffer, number of blocks) for ``keys[first:]`` with read-ahead, until a run is missing, corrupt or late."""
+        """Yield (buffer, number of blocks) for ``keys[first:]``, until an object in ``names`` is missing, corrupt or late."""
         size = pool.store.layout.block_bytes
-        skip = first % RUN_BLOCKS
-        runs = deque(keys[at : at + RUN_BLOCKS] for at in range(first - skip, len(keys), RUN_BLOCKS))
-        reading: deque[asyncio.Task[Bytes | None]] = deque()
+        runs = deque(names)
+        reading: deque[asyncio.Task[_Download | None]] = deque()
 
-        async def read_next() -> Bytes | None:
+        async def read_next() -> _Download | None:
             """Start as many reads as the limits allow, and return the result of the first."""
             while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
                 reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline, tenant)))
@@ -413,11 +505,11 @@ class ObjectTier:
         batch = max(1, BATCH_BYTES // size)
         num_damaged = pool.damaged
         try:
-            while (runs or reading) and (memory := await read_next()) is not None:
-                for place in range(skip, RUN_BLOCKS, batch):
-                    yield pool.slots.over(memory[place * size :]), min(batch, RUN_BLOCKS - place)
+            while first < len(keys) and (runs or reading) and (download := await read_next()) is not None:
+                for places in _match_blocks(download.keys, keys[first : first + RUN_BLOCKS], batch):
+                    yield pool.slots.over(download.memory[places.start * size :]), len(places)
+                    first += len(places)
                     await asyncio.sleep(0)  # Let other tasks run.
-                skip = 0
             # Uploads skip objects that exist, so delete the later corrupt ones too. One put can then replace them all.
             while (runs or reading) and pool.damaged > num_damaged and self._clock.now() < deadline:
                 await read_next()
@@ -427,25 +519,64 @@ class ObjectTier:
                 task.cancel()
             await asyncio.gather(*reading, return_exceptions=True)
 
-    async def _get(self, pool: _Pool, keys: Sequence[BlockKey], deadline: float, tenant: int) -> Bytes | None:
+    async def _get(self, pool: _Pool, name: str, deadline: float, tenant: int) -> _Download | None:
         """Download and verify a run for a request of ``tenant``. Return None if it is missing, corrupt, erased or late."""
-        name = name_of(pool.folder, keys)
+        block_bytes = pool.store.layout.block_bytes
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
                 return None
-            if await self._in_thread(lambda: is_intact(data, keys, pool.store.layout.block_bytes)):
-                origin = read_origin(data[-TRAILER_BYTES:].tobytes())
+            trailer = data[-TRAILER_BYTES:].tobytes()
+            keys = read_keys(trailer)
+            if await self._in_thread(lambda: is_intact(data, keys, block_bytes)) and _fits_name(pool, keys, name):
+                origin = read_origin(trailer)
                 if origin.stamp >= self._find_floor(pool, origin.tenant or tenant):
-                    return data
+                    return _Download(keys, data)
             else:
                 log.warning("deleting a corrupt object: %s", shown(name=name))
-                pool.damaged += len(keys)
+                pool.damaged += len(keys) or RUN_BLOCKS  # A truncated object has no records.
             await self._bucket.remove(name)
         return None
 
     async def _in_thread(self, work: Callable[[], R]) -> R:
         async with self._thread_slots:
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+
+def _name_full_runs(pool: _Pool, keys: Sequence[BlockKey], first: int) -> list[str]:
+    """Return the names that the full runs of ``keys[first:]`` have if one of them starts at ``first``."""
+    if first % RUN_BLOCKS and not pool.search.has_batches:
+        return []
+    return [name_of(pool.folder, [last]) for last in keys[first + RUN_BLOCKS - 1 :: RUN_BLOCKS]]
+
+
+def _name_run(pool: _Pool, keys: Sequence[BlockKey]) -> str:
+    return name_of(pool.folder, keys) if len(keys) == RUN_BLOCKS else name_short_run(pool.folder, keys[-1])
+
+
+def _name_objects(pool: _Pool, run: Run) -> dict[str, Run]:
+    """Return the name and blocks of each object of a queued run. Only a tail has several."""
+    if pool.backlog.is_tail(run[-1].key) and (boundary := run[0].parent):
+        return {name_tail_run(pool.folder, boundary, index): part for index, part in enumerate(split_tail(run))}
+    return {_name_run(pool, [block.key for block in run]): run}
+
+
+def _fits_name(pool: _Pool, keys: Sequence[BlockKey], name: str) -> bool:
+    """Return whether an object with these keys may have this name. The name of a tail's run says nothing about its keys."""
+    return pool.backlog.is_tail(keys[-1]) or name == _name_run(pool, keys)
+
+
+def _match_blocks(found: Sequence[BlockKey], wanted: Sequence[BlockKey], max_blocks: int) -> list[range]:
+    """Return where the leading keys of ``wanted`` are in ``found``, as ranges of at most ``max_blocks`` indices."""
+    ranges: list[range] = []
+    for key in wanted:
+        if key not in found:
+            break
+        place = found.index(key)
+        if ranges and ranges[-1].stop == place and len(ranges[-1]) < max_blocks:
+            ranges[-1] = range(ranges[-1].start, place + 1)
+        else:
+            ranges.append(range(place, place + 1))
+    return ranges
 
 
 def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, origin: Origin) -> tuple[SlotBuffer, bytes]:
@@ -456,4 +587,4 @@ def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, orig
     except IndexError:
         buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
     buffer.fill(arena, blocks)
-    return buffer, build_trailer(run, buffer.memory, origin)
+    return buffer, build_trailer(run, buffer.memory[: len(run) * pool.store.layout.block_bytes], origin)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
+from kvferry.common.protocol.extra_keys import may_have_extras
+from kvferry.common.protocol.tail_keys import is_tail, may_have_tails
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run
@@ -15,10 +19,19 @@ from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import BlockId
 
 _MAX_EVENTS = 2048  # Applying this many journal events blocks the event loop for a few milliseconds.
+_MAX_NEW_TAILS = 1024  # New tails pile up only while the bucket is failing.
+
+
+class _Tail(NamedTuple):
+    boundary: BlockKey
+    keys: Sequence[BlockKey]
 
 
 class PendingRuns:
-    """Queues the complete runs of blocks in ``store`` for upload, oldest first.
+    """Queues the runs of blocks in ``store`` for upload, oldest first.
+
+    A short run is queued where one of SGLang's batches ends, or where vLLM has stored a tail. The tail itself is queued as one
+    run of any length, whose first block has the tail's boundary as its parent.
 
     It leaves out values, whose objects could not be found without their first blocks.
 
@@ -28,11 +41,15 @@ class PendingRuns:
     def __init__(self, store: Store, is_head: Callable[[BlockId], bool]) -> None:
         self._store = store
         self._is_head = is_head
+        self._has_batches = may_have_extras(store.fingerprint)
+        self._has_tails = may_have_tails(store.fingerprint)
+        self._new_tails: deque[_Tail] = deque(maxlen=_MAX_NEW_TAILS)
+        self._tails: dict[BlockKey, _Tail] = {}  # The queued tails, by their last key.
         self._position = -1
         self._ends = create_key_map()
         self._values = create_key_map()
         # The keys of each run that is being copied for upload. The set is emptied if one of its blocks is evicted.
-        self._watched: dict[BlockKey, set[BlockKey]] = {}
+        self._watched: dict[int, set[BlockKey]] = {}
 
     async def catch_up(self) -> None:
         """Update the upload queue from all blocks that the pool has stored and evicted since the last call."""
@@ -40,6 +57,19 @@ class PendingRuns:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:
                 await asyncio.sleep(0)
+        # Tails are queued last, or an earlier eviction of the same keys would remove them again.
+        while self._new_tails:
+            tail = self._new_tails.popleft()
+            self._tails[tail.keys[-1]] = tail
+            self.requeue((tail.boundary, tail.keys[-1]))
+
+    def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
+        """Queue a whole tail, and the run that ends at its boundary."""
+        if self.is_tail(keys[-1]):
+            self._new_tails.append(_Tail(boundary, keys))
+
+    def is_tail(self, key: BlockKey) -> bool:
+        return self._has_tails and is_tail(key)
 
     def list_oldest(self, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
         """Return runs and leave them queued. Omit those whose last key is in ``skip``, and drop those that have lost a block."""
@@ -52,26 +82,55 @@ class PendingRuns:
 
     def select_ends(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
         """Return the last keys of the runs in the cached part of a prefix."""
-        if (first := self._store.peek(keys[0])) is None or keys[0] in self._values:
+        if (first := self._store.peek(keys[0])) is None or keys[0] in self._values or self.is_tail(keys[0]):
             return ()
+        if self._has_batches:
+            return self._select_batch_ends(keys)
         return keys[RUN_BLOCKS - 1 - first.place % RUN_BLOCKS : self._store.count_prefix(keys) : RUN_BLOCKS]
 
     def requeue(self, ends: Iterable[BlockKey]) -> None:
         for end in ends:
-            if (block := self._store.peek(end)) is not None and _ends_run(block.place) and end not in self._values:
+            if end not in self._values:
                 self._ends.put(end)
 
     def remove(self, run: Run) -> None:
-        self._ends.pop(run[-1].key)
+        self._drop(run[-1].key)
 
     @contextlib.contextmanager
     def watching(self, run: Run) -> Iterator[Callable[[], bool]]:
         """Yield a function that tells, after :meth:`catch_up`, whether the run's blocks have stayed cached in this context."""
-        keys = self._watched[run[-1].key] = {block.key for block in run}
+        keys = {block.key for block in run}
+        self._watched[id(keys)] = keys
         try:
             yield lambda: bool(keys)
         finally:
-            del self._watched[run[-1].key]
+            del self._watched[id(keys)]
+
+    def _drop(self, end: BlockKey) -> None:
+        self._ends.pop(end)
+        self._tails.pop(end, None)
+
+    def _select_batch_ends(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
+        """Like :meth:`select_ends`, for SGLang. A block's ``place`` counts from the start of its batch."""
+        ends: list[BlockKey] = []
+        end = self._store.count_prefix(keys)
+        while end > 0 and (last := self._store.peek(keys[end - 1])) is not None:
+            start = end - 1 - last.place  # This is negative if the keys begin within the batch.
+            if self._is_leaf(keys[end - 1]):
+                ends.append(keys[end - 1])
+            ends += [keys[index] for index in range(start + RUN_BLOCKS - 1, end, RUN_BLOCKS) if index >= 0]
+            end = start
+        return ends
+
+    def _is_leaf(self, key: BlockKey) -> bool:
+        return self._store.ask(lambda pool, _: key not in pool.num_children)
+
+    def _ends_run(self, pool: BlockPool, key: BlockKey, place: int) -> bool:
+        if place % RUN_BLOCKS == RUN_BLOCKS - 1:
+            return not self.is_tail(key)
+        if self._has_batches:
+            return key not in pool.num_children
+        return self._has_tails and key in pool.tree.tails  # A tail can be sealed before its prefix.
 
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
         changes = pool.read_changes(self._position, _MAX_EVENTS)
@@ -79,35 +138,49 @@ class PendingRuns:
         if changes.is_snapshot:
             self._ends = create_key_map()
             self._values = create_key_map()
+            self._new_tails.extend(self._tails.values())
+            self._tails.clear()
         stored = pool.stored()
         removed = set[BlockKey]()
         for event in changes.events:
             key = event.key
             if isinstance(event, Removed):
                 removed.add(key)
-                self._ends.pop(key)
+                self._drop(key)
                 self._values.pop(key)
             elif (block := stored.get(key)) is None:
                 continue
             elif self._is_head(block.id) if event.parent is None else event.parent in self._values:
                 self._values.put(key)
-            elif _ends_run(block.place):
+            elif self._ends_run(pool, key, block.place):
                 self._ends.put(key)
         for keys in self._watched.values():
             if changes.is_snapshot or not keys.isdisjoint(removed):
                 keys.clear()
 
     def _find_run(self, end: BlockKey) -> Run | None:
+        """Return the queued run that ends at a key. If it has lost a block, drop it and return None."""
+        run = self._read_tail(self._tails[end]) if end in self._tails else self._read_run(end)
+        if run is None:
+            self._drop(end)
+        return run
+
+    def _read_tail(self, tail: _Tail) -> Run | None:
+        if None in self._store.find(tail.keys):
+            return None
+        return tuple(map(Stored, tail.keys, (tail.boundary, *tail.keys)))
+
+    def _read_run(self, end: BlockKey) -> Run | None:
+        if (last := self._store.peek(end)) is None:
+            return None
+        num_blocks = last.place % RUN_BLOCKS + 1
+        if num_blocks < RUN_BLOCKS and not (self._has_batches or self._has_tails):
+            return None
         run: list[Stored] = []
         key: BlockKey | None = end
-        while len(run) < RUN_BLOCKS:
-            if key is None or (block := self._store.peek(key)) is None:
-                self._ends.pop(end)
-                return None
+        while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        return tuple(reversed(run))
-
-
-def _ends_run(place: int) -> bool:
-    return place % RUN_BLOCKS == RUN_BLOCKS - 1
+        # A batch that overlaps an earlier one continues that one's blocks, so the first block can be nearer than ``place`` says.
+        is_whole = len(run) == num_blocks or (self._has_batches and key is None)
+        return tuple(reversed(run)) if is_whole else None

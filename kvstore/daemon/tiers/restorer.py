@@ -63,12 +63,19 @@ class Restorer:
         self._numbers = count(1)
 
     async def acquire(
-        self, request: Acquire, *, hits_only: bool = False, waits: bool = False, named: Named | None = None
+        self,
+        request: Acquire,
+        *,
+        hits_only: bool = False,
+        waits: bool = False,
+        named: Named | None = None,
+        skip_objects: bool = False,
     ) -> Acquired:
         """Restore as much of the prefix as possible, then acquire the request's blocks, or with ``hits_only`` that prefix.
 
         With ``waits``, it tries again for as long as only a lack of free blocks, or a slow or opening tier, causes a miss.
-        ``named`` finds the blocks that single ranks stored, if the keys are hashes of names.
+        ``named`` finds the blocks that single ranks stored, if the keys are hashes of names. ``skip_objects`` leaves out the
+        object store.
 
         Raises:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
@@ -89,7 +96,7 @@ class Restorer:
         def would_find_more() -> bool:
             if not waits or (num_hits := count_hits()) == len(request.keys):
                 return False
-            tiers = (self._node.disk, self._node.objects)
+            tiers = (self._node.disk, None if skip_objects else self._node.objects)
             is_in_tier = any(tier is not None and tier.can_restore_soon(request.keys[num_hits]) for tier in tiers)
             return is_in_tier or store.num_refusals > num_refusals
 
@@ -108,7 +115,7 @@ class Restorer:
                     while True:
                         async with self._turns:
                             num_refusals = store.num_refusals
-                            await self._restore(lease, request, named, hits_only=hits_only)
+                            await self._restore(lease, request, named, hits_only=hits_only, skip_objects=skip_objects)
                         if not would_find_more():
                             break
                         # Release the prefix before waiting, or waiting requests could hold the blocks that each other needs.
@@ -137,14 +144,16 @@ class Restorer:
         for owner in list(self._leases):
             self.cancel(owner)
 
-    async def _restore(self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool) -> None:
+    async def _restore(
+        self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, skip_objects: bool
+    ) -> None:
         """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
         keys = request.keys
         before = -1
         while (stored := self._hold(lease, keys)) > before and self._should_restore(request, stored, hits_only=hits_only):
             other = next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
             if other is None:
-                stored = await self._try_sources(lease, request, stored)
+                stored = await self._try_sources(lease, request, stored, skip_objects=skip_objects)
                 break
             await asyncio.wait({other})
             before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
@@ -156,7 +165,7 @@ class Restorer:
         ):
             self._hold(lease, keys)
 
-    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> int:
+    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int, *, skip_objects: bool) -> int:
         keys = request.keys
         namespace = request.namespace
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -164,6 +173,8 @@ class Restorer:
         try:
             for source in self._sources:
                 if request.skip_peer_fetch and source is not self._local:
+                    continue
+                if skip_objects and source is self._node.objects:
                     continue
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
                     if not stored:  # Drop a restored value that is outdated, because the next source may have a newer version.
@@ -173,7 +184,7 @@ class Restorer:
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
             # Only a restore that tried all sources counts as done. After a local one, waiting requests must try the rest.
-            if not request.skip_peer_fetch:
+            if not (request.skip_peer_fetch or skip_objects):
                 done.set_result(None)
             return stored
         finally:

@@ -147,11 +147,11 @@ async def test_peer_with_other_block_keys_is_skipped(monkeypatch, keys, reads_pe
 
 
 @pytest.mark.parametrize(
-    ("check", "details", "outcome"),
-    [("disk", {}, "right"), ("object", {}, "not tested"), ("object", {"hybrid_cache": "True"}, "skipped")],
+    ("check", "num_misses", "outcome"), [("disk", 0, "right"), ("object", 2, "right"), ("object", 3, "not tested")]
 )
-async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, details, outcome):
-    """SGLang's first batch of a short prompt fills no object."""
+async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, num_misses, outcome):
+    """A short prompt fills no object of an earlier release, and a long one's window can be uploaded too late."""
+    has_loaded = [False] * num_misses + [True]
 
     async def call(request, response):
         if isinstance(request, pb.LocatePrefixRequest):
@@ -159,7 +159,7 @@ async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, details
             return response(matches=[{"tiers": [{"tier": tier, "num_blocks": 1} for tier in tiers]}])
         if isinstance(request, pb.EvictPrefixRequest):
             return response()
-        origin = {"instance": "a", "source": "store", "num_loaded_tokens": int(check == "disk")}
+        origin = {"instance": "a", "source": "store", "num_loaded_tokens": int(request.skip_engine_cache and has_loaded.pop(0))}
         return response(outcome="right", origins=[origin], coverage={})
 
     monkeypatch.setattr(session_module, "_POLL_SECONDS", 0)
@@ -167,7 +167,8 @@ async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, details
     session = Session(SimpleNamespace(call=call))
     session.instances = {"a": pb.Instance(engine="sglang", tiers=[{"tier": tier} for tier in ("host", "disk", "object")])}
     sizes = {"block_tokens": 16, "max_tokens": 2048, "vocab_size": 1000, "num_dp_ranks": 1}
-    session.engines = {"a": pb.EngineDescription(**sizes, details=details)}
+    session.engines = {"a": pb.EngineDescription(**sizes)}
+    monkeypatch.setattr(routes, "_ATTEMPTS", [each._replace(upload_seconds=0) for each in routes._ATTEMPTS])
     [job] = [each for each in routes.plan_jobs(session) if each.check.value == check]
     assert [row.outcome for row in await job.run()] == [outcome]
 

@@ -19,6 +19,7 @@ from kvferry.common import open_files
 from tests.sim.many import new_seeds
 from tests.sim.store.fleet.plan import draw_fleet_plan
 from tests.sim.store.fleet.world import FleetWorld
+from tests.sim.store.hybrids import HybridWorld, draw_hybrid_plan
 from tests.sim.store.plan import draw_plan
 from tests.sim.store.planted import PLANTED, SCENARIO_OF_BUG, plant
 from tests.sim.store.world import World
@@ -27,6 +28,7 @@ _SEEDS_PER_PROCESS = 40
 _SCENARIOS = {
     "host": (World, draw_plan),
     "joint": (World, partial(draw_plan, is_joint=True)),
+    "hybrid": (HybridWorld, draw_hybrid_plan),
     "fleet": (FleetWorld, draw_fleet_plan),
     "absence": (FleetWorld, partial(draw_fleet_plan, forced=("absence", "floods"))),
 }

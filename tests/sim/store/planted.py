@@ -140,6 +140,25 @@ SCENARIO_OF_BUG = dict.fromkeys(PLANTED, "host")
 SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
 SCENARIO_OF_BUG["joint_write_waits_for_ever"] = "joint"
 SCENARIO_OF_BUG["holder_lends_after_missing_changes"] = "absence"
+SCENARIO_OF_BUG["tails_are_not_uploaded"] = "hybrid"
+SCENARIO_OF_BUG["only_full_runs_are_uploaded"] = "hybrid"
+SCENARIO_OF_BUG["eviction_leaves_tails_in_the_bucket"] = "hybrid"
+
+
+@_replaces("kvstore.daemon.tiers.objects.ObjectTier.note_tail", "needless miss")
+def tails_are_not_uploaded(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.tiers.pending_runs.PendingRuns._read_run", "needless miss")
+def only_full_runs_are_uploaded(read_run, pending, end):
+    run = read_run(pending, end)
+    return run if run and len(run) == 8 else None
+
+
+@_replaces("kvstore.objects.search.BucketSearch.list_dependents", "erased bytes")
+async def eviction_leaves_tails_in_the_bucket(list_dependents, search, key):
+    return [each for each in await list_dependents(search, key) if ".tail" not in each.name]
 
 
 @_replaces("kvstore.daemon.order.gate.Gate.record_deletes", "stale value")

@@ -42,6 +42,12 @@ def test_invariants_hold_in_random_plans(first):
 
 
 @pytest.mark.slow
+def test_windows_and_states_hit_from_the_bucket_alone():
+    done = simulate("--scenario=hybrid", "--first=0", "--seeds=16")
+    assert done.stdout.startswith("0 of the seeds"), done.stdout + done.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_planted_bug_is_found(name):

@@ -218,13 +218,15 @@ class StoreSession(PoolSession):
         get_target: Callable[[int], tuple[Blocks, Indices]] | None,
         retention: float,
         named: Named | None = None,
+        *,
+        skip_objects: bool = False,
     ) -> int:
         """Return the length of the longest available prefix, after copying it to what ``get_target`` returns for that length."""
         attachment = await self.use()
         started = time.monotonic()
         with self.hold(attachment, keys[: count_max_keys(attachment)], retention) as hold:
             names, shard_salts = named or Named((), ())
-            slots = await hold.lease(names=names, shard_salts=shard_salts, key_salt=self.token_salt)
+            slots = await hold.lease(names=names, shard_salts=shard_salts, key_salt=self.token_salt, skip_objects=skip_objects)
             if slots and get_target is not None:
                 await _copy(attachment, slots, *get_target(len(slots)), to_pool=False)
                 await confirm_read(hold, started)

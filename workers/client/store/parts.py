@@ -71,16 +71,24 @@ class PartClient(Client):
         work = partial(store.put, keys, blocks, np.arange(len(keys)), space.name_salt, part=share.part, num_parts=share.num_parts)
         return Job(self._jobs, "put_blocks", work, None).result()
 
-    def read(self, names: Sequence[str], blocks: Blocks | None, *, converts: bool = False, extra: ExtraKeys | None = None) -> int:
+    def read(
+        self,
+        names: Sequence[str],
+        blocks: Blocks | None,
+        *,
+        converts: bool = False,
+        extra: ExtraKeys | None = None,
+        skip_objects: bool = False,
+    ) -> int:
         """Return the number of blocks before the first missing one, after copying their blocks to ``blocks``, if given.
 
         ``converts`` says that earlier releases may have stored these names per rank, for the sidecar to convert. ``extra`` is as
-        for :meth:`write`.
+        for :meth:`write`. ``skip_objects`` leaves out the object store.
         """
         store, space = self._get_store()
         named = Named(names[:_MAX_NAMES], self._list_salts()) if converts and self._shards else None
         get_target = None if blocks is None else lambda count: (blocks, np.arange(count))
-        work = partial(store.read, _derive_keys(space, names, extra), get_target, 0.0, named)
+        work = partial(store.read, _derive_keys(space, names, extra), get_target, 0.0, named, skip_objects=skip_objects)
         return Job(self._jobs, "get_blocks", work, None).result()
 
     def _list_salts(self) -> list[str]:

@@ -269,7 +269,5 @@ class _Audits:
         max_tokens = self._scheduler.max_req_input_len
         details = describe_host() | {"architecture": ", ".join(model.hf_config.architectures)}
         details |= self._compat.describe_settings() | self._compat.describe_precision(self._scheduler)
-        if self._sketcher.has_windows or self._sketcher.has_stored_states:
-            details["hybrid_cache"] = "True"
         chunk_tokens = self._compat.get_chunk_tokens() or max_tokens
         return Engine(self._sketcher.block_tokens, chunk_tokens, max_tokens, model.vocab_size, find_port_rate(), details)

@@ -77,7 +77,6 @@ class Sketcher:
         self.block_tokens = max(geometry.page_size, _MIN_BLOCK_TOKENS)
         self.rank = rank
         self.skipped = tuple(sorted(self._layers.skipped))
-        self.has_windows = any(each.address.is_window for each in self._layers.tokens)
         self.has_stored_states = bool(self._stored_states)
 
     def capture(self, prompt: Prompt, *, is_running: bool, num_locked: int = 0) -> Capture:

@@ -57,8 +57,8 @@ class ExtraPool:
         described = f"{name}, {owners}, {pool.layout} {_name_dtypes(pool)} {pool.storage_format_tag or 'plain'} {whole_bytes}"
         self._keys = ExtraKeys(f"{described}, draft {draft}" if draft else described, self._blocks_per_page)
 
-    def lookup(self, keys: Sequence[str]) -> int:
-        return self._client.read(keys, None, extra=self._keys) // self._blocks_per_page
+    def lookup(self, keys: Sequence[str], *, skip_objects: bool = False) -> int:
+        return self._client.read(keys, None, extra=self._keys, skip_objects=skip_objects) // self._blocks_per_page
 
     def put(self, keys: Sequence[str], host_indices: Any) -> int:
         for batch, pages, parts in self._split(keys, host_indices) if self._share.is_writer else ():

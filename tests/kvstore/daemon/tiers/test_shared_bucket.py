@@ -10,6 +10,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,7 @@ from kvferry.keys import BlockKey, Namespace, block_keys
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.node import TierUse
 from kvferry.types import OwnerId
+from tests.support import released
 from tests.support.daemons import FINGERPRINT, LAYOUT, Daemon, Worker, all_free, directory_server, eventually, worker_info
 
 BLOCKS = 2 * RUN_BLOCKS + 3
@@ -30,15 +32,15 @@ W = OwnerId("r/prefill")
 
 
 @contextlib.asynccontextmanager
-async def daemon(folder: Path, name: str, url: str) -> AsyncIterator[tuple[Daemon, Worker]]:
+async def daemon(folder: Path, name: str, url: str, fingerprint=FINGERPRINT, within=()) -> AsyncIterator[tuple[Daemon, Worker]]:
     """One life of a daemon that knows of no neighbour, with a worker."""
     socket = folder / f"{name}.sock"
     async with directory_server(socket) as directory:
         pool_bytes = 2 * BLOCKS * LAYOUT.block_bytes
-        running = Daemon(name, folder, f"unix:{socket}", f"--object-url={url}", pool_bytes=pool_bytes)
+        running = Daemon(name, folder, f"unix:{socket}", f"--object-url={url}", pool_bytes=pool_bytes, within=within)
         try:
             await running.ready(directory)
-            async with Worker(running.socket_dir, worker_info()) as worker:
+            async with Worker(running.socket_dir, worker_info(fingerprint=fingerprint)) as worker:
                 yield running, worker
         finally:
             await running.close()
@@ -115,6 +117,38 @@ async def test_one_node_finds_the_blocks_that_another_has_computed(tmp_path: Pat
         await eventually(has_come, "found", 60)
         assert await all_free(running)
         assert (await running.status()).objects == TierUse(written=0, restored=2 * RUN_BLOCKS, damaged=0)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("commit", released.COMMITS)
+async def test_released_sidecar_shares_full_runs_and_leaves_short_ones_alone(tmp_path: Path, commit: str) -> None:
+    url = f"file://{tmp_path}/objects"
+    of_sglang = replace(FINGERPRINT, dtype="float32, HiCache page_first")
+    within = released.check_out(tmp_path / "released", commit)
+
+    async def wait_for_objects(count: int) -> None:
+        async def are_there() -> bool:
+            return sum(map(len, obstore.list(from_url(url)))) == count
+
+        await eventually(are_there, "uploaded", 60)
+
+    async def wait_for_hit(worker: Worker, content: npt.NDArray[np.float32]) -> None:
+        async def hits() -> bool:
+            return np.array_equal(await found(worker), content)
+
+        await eventually(hits, "restored", 60)
+
+    async with daemon(tmp_path, "old", url, of_sglang, within) as (_, old):
+        first_run = await store(old, KEYS[:RUN_BLOCKS])
+        await wait_for_objects(1)
+        async with daemon(tmp_path, "new", url, of_sglang) as (_, new):
+            await wait_for_hit(new, first_run)
+            content = np.concatenate((first_run, await store(new, KEYS[RUN_BLOCKS:])), axis=2)
+            await wait_for_objects(3)
+        await wait_for_hit(old, content[:, :, : 2 * RUN_BLOCKS * LAYOUT.block_tokens])
+    async with daemon(tmp_path, "other", url, of_sglang) as (_, other):
+        await wait_for_hit(other, content)
 
 
 async def test_unresponsive_bucket_is_logged_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

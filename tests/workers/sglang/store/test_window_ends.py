@@ -1,5 +1,6 @@
 """The search for stored windows."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,3 +14,18 @@ def test_the_longest_restorable_prefixes_are_found(is_stored, window):
 
     ends = [end for end in range(1, len(is_stored) + 1) if all(is_stored[max(0, end - window) : end])]
     assert sorted(find_window_ends(range(len(is_stored)), window, lookup)) == ends[-4:]
+
+
+@pytest.mark.parametrize(("stored", "asked_pages"), [(99, [99]), (98, [99, 98]), (10, [99, 98, 97, 96])])
+def test_object_store_is_asked_only_for_the_last_few_states(stored, asked_pages):
+    asked = []
+
+    def quick_lookup(keys):
+        return int(keys[0] in (5, stored))
+
+    def lookup(keys):
+        asked.extend(keys)
+        return quick_lookup(keys)
+
+    assert find_window_ends(range(100), 1, lookup, quick_lookup) == {6, stored + 1}
+    assert asked == asked_pages

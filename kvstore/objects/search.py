@@ -1,0 +1,85 @@
+"""Finds the objects that hold given blocks. A bucket has no index, so this asks for each name that such an object could have."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvferry.common.protocol.extra_keys import may_have_extras
+from kvferry.common.protocol.tail_keys import may_have_tails
+from kvferry.keys import BlockKey, Fingerprint
+from kvferry.kvstore.objects.bucket import Bucket, ObjectInfo
+from kvferry.kvstore.objects.runs import RUN_BLOCKS, count_blocks, locate_extras, name_of, name_short_run, name_tail_run
+from kvferry.kvstore.objects.sweep import run_each
+
+
+class FoundRun(NamedTuple):
+    """An object whose last block is that of ``keys[end - 1]``, for the keys that were searched."""
+
+    end: int
+    name: str
+
+
+class BucketSearch:
+    """Searches the ``folder`` of one pool. Every method raises KvferryError if the bucket fails.
+
+    Attributes:
+        has_batches: The engine is SGLang, which stores and reads a prefix in batches that can start and end at any block.
+        has_tails: The engine is vLLM with a hybrid model.
+        has_short_runs: Either of those holds.
+    """
+
+    def __init__(self, bucket: Bucket, folder: str, fingerprint: Fingerprint, block_bytes: int) -> None:
+        self.has_batches = may_have_extras(fingerprint)
+        self.has_tails = may_have_tails(fingerprint)
+        self.has_short_runs = self.has_batches or self.has_tails
+        self._bucket = bucket
+        self._folder = folder
+        self._block_bytes = block_bytes
+
+    async def find_run(self, keys: Sequence[BlockKey], first: int) -> FoundRun | None:
+        """Return the full or short run that has the block ``keys[first]`` and ends latest within ``keys``, in one round trip."""
+        candidates = []
+        for end in range(first + 1, min(first + RUN_BLOCKS, len(keys)) + 1):
+            last = keys[end - 1]
+            if self.has_batches or end % RUN_BLOCKS == 0:
+                candidates.append(FoundRun(end, name_of(self._folder, [last])))
+            if not self.has_batches and end % RUN_BLOCKS == 0:
+                break
+            if end - first < RUN_BLOCKS:
+                candidates.append(FoundRun(end, name_short_run(self._folder, last)))
+        found = []
+
+        async def check(run: FoundRun) -> None:
+            info = await self._bucket.look_up(run.name)
+            if info is not None and count_blocks(info.nbytes, self._block_bytes) >= run.end - first:
+                found.append(run)
+
+        await run_each(check, candidates)
+        return max(found, default=None)
+
+    async def find_tail(self, boundary: BlockKey, num_blocks: int) -> list[str]:
+        """Return the objects of the tail at ``boundary`` in token order, or none if they are too few for ``num_blocks``.
+
+        There can be more, because vLLM stores a tail together with that of the boundary before it.
+        """
+        min_runs = -(-num_blocks // RUN_BLOCKS)
+        num_runs = min_runs - 1
+        while await self._bucket.has(name_tail_run(self._folder, boundary, num_runs)):
+            num_runs += 1
+        if num_runs < min_runs:
+            return []
+        return [name_tail_run(self._folder, boundary, index) for index in reversed(range(num_runs))]
+
+    async def list_dependents(self, key: BlockKey) -> list[ObjectInfo]:
+        """Return the short run, windows and states that end at a block. No request waits for this."""
+        found: list[ObjectInfo] = []
+        if self.has_batches:
+            async for page in self._bucket.list_pages(locate_extras(self._folder, key)):
+                found += page
+        elif self.has_tails:
+            while tail_run := await self._bucket.inspect(name_tail_run(self._folder, key, len(found))):
+                found.append(tail_run)
+            if short_run := await self._bucket.inspect(name_short_run(self._folder, key)):
+                found.append(short_run)
+        return found
