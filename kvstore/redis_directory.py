@@ -73,7 +73,7 @@ class RedisDirectory:
         return self._link
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        """List a node. The announcements of one iteration of the event loop share a round trip, which the first one makes."""
+        """Register a node. Announcements in the same iteration of the event loop are sent to Redis together."""
         script = Script(ANNOUNCE, KEYS, (format_member(node.address), node_to_json(node), round(ttl_seconds * 1000)))
         was_sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._announcements.append((script, was_sent))
@@ -170,7 +170,7 @@ class RedisDirectory:
         return results
 
     async def _run(self, *scripts: Script) -> list[Any]:
-        """Run scripts of which the first starts with ``PRUNE``, and raise if it reports another format version."""
+        """Run scripts in Redis, and raise if its data has another format version. The first must start with ``PRUNE``."""
         results = await self._link.run(scripts)
         if isinstance(results[0], int):
             raise VersionMismatchError(

@@ -127,7 +127,7 @@ class Engine:
         self._peers = PeerLinks()
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
-        # A result of None tells the waiting threads to make their own connection attempt.
+        # The connection attempts in progress. A result of None tells the waiting threads to make their own attempt.
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}
         self._retrying: dict[Link, Future[None]] = {}  # These attempts to replace TCP links with RDMA run in the background.
         # TCP links that RDMA has replaced finish their hand-offs, and close after their idle timeout.

@@ -92,7 +92,7 @@ class Overlap(NamedTuple):
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def find_overlap(*layouts: Layout) -> Overlap:
-    """Return the overlap of two layouts, or of one with itself. It does not check that they are compatible."""
+    """Return the layers and KV heads that two layouts both hold, or all those of one. Compatibility is not checked."""
     ours = layouts[0]
     theirs = layouts[-1]
     shard = ours.shard & theirs.shard

@@ -323,7 +323,7 @@ class Receiver:
 
 
 def _merge_writes(events: Sequence[EndpointEvent]) -> list[EndpointEvent]:
-    """Merge each run of writes that continue one another's tokens or layers.
+    """Combine consecutive write events into one wherever they cover adjacent tokens or layers.
 
     They must have equal bytes per layer and token, so that the merged write has the right size only if each of them has.
     """

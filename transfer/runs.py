@@ -29,7 +29,7 @@ __all__ = ["Blocks", "Offsets", "Part", "Planes", "Pools", "Runs", "Walk", "join
 Offsets = npt.NDArray[np.int64]
 Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 
-# The cache of byte patterns has one entry per length of a partial block. It can take 300 KB if every row is a separate run.
+# The number of cached copy patterns, one for each length of a partial block. A very fragmented one can take 300 KB.
 _PATTERN_CACHE_SIZE = 64
 _PIECE_CACHE_SIZE = 64  # The cache of token ranges has one entry per prefill chunk, at 24 bytes per block.
 # The number of layer ranges whose offsets are cached. It exceeds a model's layer count, because layers are announced one by one.

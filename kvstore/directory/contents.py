@@ -1,4 +1,4 @@
-"""Feeds an inventory with the contents of a pool and its disk, in steps whose cost does not depend on their size."""
+"""Collects the keys in a pool and on its disk for reporting to the directory, in steps of bounded cost."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Contents:
 
     @property
     def is_listing(self) -> bool:
-        """Whether the disk has blocks that have yet to enter the inventory."""
+        """Whether the disk has blocks that have not been queued for reporting to the directory yet."""
         return self._listing is not None
 
     @property

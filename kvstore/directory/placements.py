@@ -36,7 +36,7 @@ _TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 
 # At 150 bytes per placement, this limits the index to 3 GB.
 _MAX_PLACEMENTS = 20_000_000
-# Freeing this many stale placements takes 3 ms. Every announcement of a node frees one batch.
+# The number of departed nodes' block entries that are freed on each announcement of a node. That takes 3 ms.
 _RECLAIM_BATCH = 2_000
 
 

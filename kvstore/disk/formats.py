@@ -77,7 +77,7 @@ class FormatSpace:
 
     @property
     def free_bytes(self) -> int:
-        """The space that the inactive formats leave to the active one."""
+        """The disk space that is available to the current model, after the files of earlier models and layouts."""
         return self._nbytes - sum(other.nbytes for other in self._inactive)
 
     def reclaim(self, nbytes: int) -> None:

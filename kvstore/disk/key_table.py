@@ -193,7 +193,7 @@ class Children:
         firsts = self._first.get_at(positions)
         heads = siblings[starts]
         ends = siblings[starts + counts - 1]
-        # Chain each parent's new children, and splice them in after its first child.
+        # Link each parent's new children into a list, and insert that after the parent's first child.
         following[siblings[:-1]] = siblings[1:]
         previous[siblings[1:]] = siblings[:-1]
         following[ends] = seconds = following[firsts]
@@ -207,7 +207,8 @@ class Children:
         rows = self._rows
         blocks = slots[:-1]
         successors = slots[1:]
-        is_continued = np.zeros(len(slots), np.bool_)  # Most blocks have a child in the next slot, which saves a lookup.
+        # Check the next slot first: most blocks have a child there, which saves a hash table lookup.
+        is_continued = np.zeros(len(slots), np.bool_)
         is_continued[:-1] = (rows[blocks, KEY] == rows[successors, PARENT]) & (rows[blocks, KEY] != 0)
         is_continued[:-1] &= rows[blocks, KEY + 1] == rows[successors, PARENT + 1]
         slots = slots[~is_continued]

@@ -35,7 +35,7 @@ __all__ = [
 
 DESCRIPTION_BYTES = 4096
 _VERSION = 1
-_MAX_VALUE_BYTES = 256  # In a header that would overflow, longer values are replaced by their digests.
+_MAX_VALUE_BYTES = 256  # If an index header would overflow, values longer than this are replaced by their digests.
 _CONTENT = Struct("<16s16sQQQ")  # A record's fields: key, parent key, block checksum, write timestamp (turn) and tenant ID.
 _SEAL = Struct("<Q")
 RECORD_BYTES = _CONTENT.size + _SEAL.size

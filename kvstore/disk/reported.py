@@ -55,7 +55,10 @@ class ReportedKeys:
         self.num_resets += 1
 
     def unmark(self, record: Record) -> None:
-        """Clear the flag of a disk slot whose record is being removed. If its key was in the set, store that key explicitly."""
+        """Handle the removal of a disk slot's record.
+
+        If its key is in the set, keep the key itself instead of the slot's flag.
+        """
         if self._marks[record.slot]:
             self._marks[record.slot] = False
             self._num_marked -= 1

@@ -108,7 +108,7 @@ class StripedFiles:
 
     @property
     def can_grow(self) -> bool:
-        """Whether inactive formats still occupy space that would hold a block."""
+        """Whether the files of earlier models or layouts still occupy enough space for another block of the current one."""
         return any(files.slots < self._slots_each for files in self._files)
 
     def list_allocated(self) -> list[int]:
@@ -122,7 +122,7 @@ class StripedFiles:
                 yield self._join(number, np.arange(first, min(first + CHUNK_SLOTS, files.slots)))
 
     def grow(self) -> list[int]:
-        """Take one step of space from the inactive formats of each directory, and return the new slots."""
+        """Take some disk space from the files of earlier models or layouts in each directory, and return the new slots."""
         step = max(1, min(int(self._slots_each * _GROWTH_FRACTION), _MAX_GROWTH_BYTES // self.slot_bytes))
         added: list[int] = []
         for number, (space, files) in enumerate(zip(self._spaces, self._files, strict=True)):

@@ -40,7 +40,7 @@ class Gdsf(Policy):
         self._prune_threshold = 64
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
-        priority = 0.0  # The priority carries over from child to parent, so that a parent is never evicted first.
+        priority = 0.0  # A parent block gets at least its child's priority, so that it is never evicted first.
         for block in blocks:
             cost = 1 + block.place * self._cost_per_position
             priority = max(priority, self._child_priority.get(block.key, 0.0), self._clock + (1 + block.uses) * cost)

@@ -22,7 +22,7 @@ class Cooldown:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last request failed, even if its pause is over."""
+        """Whether the last request to the object store failed, even if the backoff after it has ended."""
         return self._limit_seconds > 0
 
     def record_failure(self, started_at: float, now: float) -> None:

@@ -15,7 +15,7 @@ _MAX_WAITING = 1 << 16
 
 
 class Rechecks:
-    """A rate-limited FIFO queue of runs, each named by its last key and queued once."""
+    """A rate-limited FIFO queue of the objects whose existence is to be checked. Each is named by its last block key."""
 
     def __init__(self, now: float) -> None:
         self._waiting: OrderedDict[BlockKey, None] = OrderedDict()
@@ -31,7 +31,7 @@ class Rechecks:
         self._allowance += 1
 
     def take(self, max_runs: int, now: float) -> list[BlockKey]:
-        """Remove and return the runs that may be checked now."""
+        """Remove and return the objects whose existence the rate limit allows checking now."""
         self._allowance = min(_MAX_BURST, self._allowance + (now - self._updated_at) * _CHECKS_PER_SECOND)
         self._updated_at = now
         num_runs = max(0, min(max_runs, len(self._waiting), int(self._allowance)))

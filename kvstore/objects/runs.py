@@ -42,7 +42,7 @@ Run = tuple[Stored, ...]
 
 
 class Origin(NamedTuple):
-    """The ID of a run's tenant, and the stamp at which its blocks entered the uploader's memory."""
+    """The tenant ID of an object, and the timestamp at which its blocks entered the uploader's memory."""
 
     tenant: int
     stamp: int

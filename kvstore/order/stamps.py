@@ -23,7 +23,7 @@ class FleetClock:
         self._last = 0
 
     def stamp(self) -> int:
-        """Return a stamp above all that were returned or observed before."""
+        """Return a timestamp that is later than all that this clock has returned or observed."""
         self._last = max(self._last + 1, int(self._clock.now() * SECOND) + self._offset)
         return self._last
 

@@ -362,7 +362,7 @@ class BlockPool:
         self._table.store(blocks, keys, parents, places, self._now)
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Record the stored blocks of ``keys`` as the tail of the prefix that ends at ``boundary``, whose pin covers them."""
+        """Link the stored window or state blocks ``keys`` to the prefix that ends at ``boundary``, whose pin covers them."""
         self._table.tree.add_tail(boundary, keys)
         if boundary in self.pinned and (pin := self.stored()[boundary].pin):
             with contextlib.suppress(OutOfBlocksError):
@@ -385,7 +385,7 @@ class BlockPool:
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Remove the hold's deadline so that it lasts as long as the attached worker, and return its blocks."""
+        """Remove the deadline of the owner's blocks, so that they stay held while the worker is attached, and return them."""
         hold = self._step(owner, HoldEvent.ADOPTED)
         self._deadlines.drop(owner)
         return tuple(hold.blocks)
@@ -441,7 +441,7 @@ class BlockPool:
         return self._table.unpin_prefix(last, self._now)
 
     def forget_pin(self, key: BlockKey) -> bool:
-        """Remove ``key`` from :attr:`pinned` and return whether it was there. Its blocks stay pinned for longer prefixes."""
+        """Stop listing the prefix at ``key`` as pinned, and return whether it was. Its blocks stay pinned for longer prefixes."""
         found = key in self._table.pinned
         self._table.pinned.discard(key)
         return found

@@ -124,7 +124,7 @@ class Cache:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
-        """Store a duplicate block if the block that had its key when it was sealed has since been evicted.
+        """Cache a block that duplicated an existing key when it was written, if the original has been evicted since.
 
         ``copy`` is at index ``place`` of ``hold``. Call this for parents before children, as with :meth:`store`.
         """

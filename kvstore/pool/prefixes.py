@@ -103,7 +103,7 @@ class Prefixes:
         return segment if segment is not None and segment.keys == keys else None
 
     def _overlaps(self, keys: Iterable[BlockKey], firsts: set[int]) -> bool:
-        """Return whether one of ``keys`` is in a segment that starts with one of the blocks ``firsts``."""
+        """Return whether any of ``keys`` occurs in the cached runs of keys that start at the blocks ``firsts``."""
         segments = [self._segment_of[block.id] for block in filter(None, map(self._stored.get, keys))]
         return any(segment.ids[0] in firsts for segment in filter(None, segments))
 

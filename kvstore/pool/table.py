@@ -114,7 +114,7 @@ class BlockTable(ABC):
         places: Sequence[int],
         now: float,
     ) -> None:
-        """Add held blocks to the tree, as :meth:`Tree.add` describes."""
+        """Add held blocks to the prefix tree under their keys. :meth:`Tree.add` describes the arguments."""
 
     @abstractmethod
     def add_quarantined(self, blocks: Sequence[BlockId], change: int) -> None:

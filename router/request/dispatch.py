@@ -126,7 +126,7 @@ class Run(Generic[T]):
 
     @property
     def origin(self) -> str | None:
-        """The instance from which the current attempt is to fetch the request's KV, if it is moving."""
+        """The instance that a moving request is leaving, from which the current attempt fetches its KV."""
         move = self.current_move
         return move.pair.decode.name if move and move.target else None
 

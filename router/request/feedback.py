@@ -1,4 +1,4 @@
-"""Translates what a live attempt observes into reports to the scheduler."""
+"""Reports the progress of a running request, such as its first token and its KV transfer, to the scheduler."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Feedback:
                 pass
 
     def note_prefill(self, response: bytes) -> bytes:
-        """Report the body of a proxied prefill response, and return it."""
+        """Report the token counts in a prefill response's body to the scheduler, and return the body unchanged."""
         if self.flight:
             num_tokens = _find_count(_PROMPT_TOKENS, response) or 0
             num_tokens += sum(map(int, _CACHE_INPUT_TOKENS.findall(response)))

@@ -98,7 +98,7 @@ class RequestFailures:
         return self._cluster.clock.now() - interruption.noticed_at < _MAX_FAILOVER_WAIT_SECONDS
 
     def forget_recovered(self) -> None:
-        """Allow the instances that have failed the request but are ready now, unless the request may have been the cause."""
+        """Allow retries on instances that failed this request but are ready again, unless the request may have caused that."""
         records = self._cluster.registry.records
         for failed in (self._failures.prefills, self._failures.decodes):
             for name, error in list(failed.items()):
@@ -130,7 +130,7 @@ class RequestFailures:
                 self._suspects[peer] = error
 
     def report_outliers(self, pair: Pair, model: str) -> None:
-        """Report the healthy instances that failed the request, now that it has succeeded on ``pair``."""
+        """Blame the seemingly healthy instances on which the request failed, now that it has succeeded on ``pair``."""
         for name in self._suspects.keys() - set(pair.key):
             self._cluster.evidence.report_outlier(name, self._suspects[name], model)
 

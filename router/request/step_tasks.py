@@ -66,7 +66,10 @@ class StepTasks:
         return self._held is not None and self._held is asyncio.current_task()
 
     def hold(self) -> None:
-        """Set the decode step aside, so that another can start. It must not finish until it is restored."""
+        """Keep the current decode step running during a move, while the target's starts.
+
+        It must not finish until it is restored.
+        """
         self._held = self._tasks.pop(Part.DECODE)
 
     def restore_held(self) -> None:

@@ -269,6 +269,6 @@ def _get_decoder(kinds: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(kinds, dec_hook=_decode_error)
 
 
-# The ranks of a request mostly report the same pages, so they share one immutable message and its block table.
+# Decoded messages are cached, because the ranks of a request mostly report the same pages and can share one block table.
 _decode_from_rank = lru_cache(32)(_get_decoder(FromRank).decode)
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=_encode_error)

@@ -175,7 +175,7 @@ class Exchange:
                 self._serial.run(lambda: self._execute_fills(self.fills.close(error)))
 
     def decline_unfinished(self) -> None:
-        """Tell the sources of the rank's unfinished loads to release their KV. Call this before :meth:`close`."""
+        """Tell the prefill ranks to release the KV that this rank has not finished loading. Call this before :meth:`close`."""
         with self._serial:
             declines = self.fills.list_declines()
         for address, request in declines:

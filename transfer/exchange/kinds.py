@@ -33,7 +33,7 @@ class Policy(Protocol):
         """Return the number of readers that must be served before the offer ends."""
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        """Return an error if a request for KV is not from one of the offer's readers.
+        """Return an error if a request for KV comes from a decode rank for which the offer is not meant.
 
         ``requested`` has the reader and segment number of each earlier request.
         """
@@ -45,10 +45,10 @@ class Policy(Protocol):
         """Return the error for a request whose offer is gone, possibly because of ``cause``."""
 
     def explain_decline(self, name: RequestId, side: str) -> KvferryError:
-        """Return the error of an offer that its ``side``, the sender or the receiver, has declined."""
+        """Return the error to report when a hand-off is declined by ``side``, which is its sender or its receiver."""
 
     def explain_stale_grant(self, name: RequestId, error: KvferryError) -> KvferryError:
-        """Return the error of an offer whose transfer found its grant revoked."""
+        """Return the error to report when a transfer finds that the receiver has revoked its permission to write."""
 
 
 class _VllmPolicy:

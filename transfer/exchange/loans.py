@@ -49,7 +49,7 @@ class Loans:
     def __init__(self, pool: Ticket | None, now: Callable[[], float]) -> None:
         self._pool = pool
         self._now = now
-        # Loan numbers start at random, so that a late message cannot match a loan of the next session.
+        # The IDs of NIXL reads start at a random number, so that a late message cannot match a read of the next session.
         self._numbers = count(secrets.randbits(62))
         self._open: dict[int, _Lending] = {}
         self._compatible: Ticket | None = None

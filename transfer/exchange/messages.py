@@ -103,7 +103,7 @@ class Action(IntEnum):
     DECLINE = 4
     RENEW = 5
     RETURN = 6
-    """Report that the NIXL read of a :class:`Loan` has ended."""
+    """Report that the decode rank has finished reading the prefill rank's blocks by NIXL."""
     FINISH = 7
     """Report that a decode rank needs no more KV of any cache group. The answer carries the offer's metadata."""
 

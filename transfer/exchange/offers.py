@@ -70,7 +70,7 @@ _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
 # Each request covers a fraction of an offer. The offer is fully served once these add up to 1, less a rounding error.
 _WHOLE = 1 - 1e-9
-# This stands for the decode rank of a request without a ticket, which has no address.
+# The placeholder address of a decode rank whose request has no ticket, and therefore names no address.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
 
@@ -80,7 +80,7 @@ class _Offer(Struct, eq=False):
     policy: Policy
     pages: PageTable
     sends: dict[int, _Send] = field(default_factory=dict)
-    # Each request for KV is recorded as its reader and segment number.
+    # The requests for KV that have arrived, as pairs of a decode rank and a segment number.
     requested: set[tuple[int, int]] = field(default_factory=set)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
     reports: list[HandoffReport] = field(default_factory=list)
@@ -209,7 +209,7 @@ class OfferTable:
         if (offer := self._offers.get(event.key)) is not None:
             offer.is_aborted |= not offer.is_closed and isinstance(event.error, PeerUnavailableError | None)
             error = event.error or _explain_withdrawal(offer, event)
-            # The readers' later requests must also report the preemption as their cause.
+            # Remember the preemption, so that the decode ranks' later requests also report it as their cause.
             if event.may_return and offer.has_readers and not offer.is_closed:
                 self._names.keep_cause(offer.terms.name, error)
             self._close(offer, error, may_return=event.may_return)
@@ -286,7 +286,8 @@ class OfferTable:
 
     def _release_if_idle(self, offer: _Offer) -> None:
         if offer.is_closed and not offer.sends and self._offers.pop(offer.terms.key, None) is not None:
-            # A negative key marks a test pattern, which is reported to neither the rank nor the statistics.
+            # An offer with a negative key is a direct path's test pattern, which is reported to neither the rank nor the
+            # statistics.
             if offer.terms.key < 0:
                 return
             self._commands.append(m.Released(offer.terms.key, tuple(offer.reports), offer.error, offer.is_direct))
@@ -499,7 +500,7 @@ class OfferTable:
             self._commands.append(Respond(send.call, Answer(promised=promised, allows_offset=self._allows_offset(request))))
 
     def _allows_offset(self, request: Request) -> bool:
-        """Return whether the reader's blocks can be sent without knowing the positions of their tokens."""
+        """Return whether a decode rank may leave its cached blocks out of its requests, as token positions are not needed."""
         return request.block_tokens == self._size and not self._layout.windows
 
     def _choose_source(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
@@ -541,7 +542,8 @@ class OfferTable:
         """Have the next segment downloaded during the current push, unless it is already in staging slots."""
         if send.request.pieces:
             return
-        with suppress(ConfigError):  # A staging pool that is too small is reported when that segment is due.
+        # Ignore a staging pool that is too small for the next segment. That error is reported when the segment is due.
+        with suppress(ConfigError):
             if (source := self._find_source(send, offer, ticket, send.end)) and source.state is PageState.ON_DEMAND:
                 send.ahead = _Ahead(next(self._jobs), source.end)
                 self._staging[send.ahead.job] = send

@@ -33,7 +33,7 @@ class PageTable:
         self.is_scattered = False
         """Whether direct paths cannot read the offer, because the layers of some block have different block IDs."""
         self.end_token = 0
-        """The number of leading tokens that resharding requests may read before the rest of the prompt is computed."""
+        """The number of leading tokens that decode ranks with another sharding may read before the prefill has finished."""
         self._other_groups: tuple[tuple[int, ...], ...] = ()
 
     @property
@@ -80,7 +80,7 @@ class PageTable:
         return resident._blocks[: None if end < 0 else end], len(self._states)
 
     def cover(self, token_runs: Iterable[Run]) -> list[Run]:
-        """Return the ranges of the offer's blocks that hold the tokens. Beyond the offer, its last block is repeated."""
+        """Return the ranges of offered blocks that hold the given tokens. Tokens past the end map to the last block."""
         runs = []
         total = len(self._states)
         for low, high in token_runs:

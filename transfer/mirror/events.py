@@ -53,7 +53,7 @@ class EventReader:
         return self.page_tokens * self.tree.stride
 
     def clear(self, *, is_complete: bool) -> None:
-        """Drop all blocks. ``is_complete`` means that the engine has none either."""
+        """Drop all blocks from the mirror. ``is_complete`` means that the engine's own cache is known to be empty too."""
         self.tree = BlockTree(_SINGLE_TOKEN_STRIDE if self.page_tokens == 1 else 1)
         self.is_complete = is_complete
         self._has_all_events = is_complete
@@ -128,7 +128,7 @@ class EventReader:
         return digest_salt(salt)
 
     def _seed_orphan(self, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
-        """Return the start of the hash chain of blocks whose parent is unknown, or None to ignore them."""
+        """Return the hash from which to chain blocks whose parent block is unknown, or None to ignore those blocks."""
         return None
 
     def _is_copy(self, event: KvEvent) -> bool:

@@ -236,7 +236,7 @@ class BlockTree:
         self._link(new)
 
     def _remove_from(self, segment: Segment, gone: set[int]) -> None:
-        """Remove the blocks that are in both ``segment`` and ``gone`` from both."""
+        """Remove the evicted blocks in ``gone`` from ``segment``, and take those that were found out of ``gone``."""
         self._unlink(segment)
         names = list(segment.list_names())
         start = 0

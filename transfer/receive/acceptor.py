@@ -68,7 +68,7 @@ class _Acceptor:
                 os.eventfd_write(self._wake, 1)
 
     def shake_hands(self, sock: socket.socket, steps: Steps[T]) -> Future[T]:
-        """Run ``steps``, which reads from ``sock``. Its part up to the first wait runs on the calling thread.
+        """Run the handshake generator ``steps`` on ``sock``. It runs on the calling thread until it first waits for the peer.
 
         A wait that times out raises TimeoutError in ``steps``. Shut the socket down to interrupt it.
         """
@@ -89,7 +89,8 @@ class _Acceptor:
     def _park(self, handshake: _Handshake) -> None:
         try:
             with self._lock:
-                # The bytes of a partial message keep a socket readable, so only new ones must wake the thread.
+                # Wake the thread only when new bytes arrive, because the unread bytes of a partial message keep a socket
+                # readable.
                 self._register(handshake.sock, select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET)
                 if not self._waiting:
                     os.eventfd_write(self._wake, 1)  # The epoll thread must wake, because it now has a deadline to check.

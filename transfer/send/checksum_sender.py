@@ -19,7 +19,7 @@ class ChecksumSender:
         self._shared = shared
 
     def claim(self, handoff: Handoff) -> bool:
-        """Return True once per hand-off, when its checksums are to be sent. The caller must hold the lock.
+        """Return True exactly once per hand-off, when it is time to send its checksums. The caller must hold the lock.
 
         Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
         """

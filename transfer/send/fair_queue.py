@@ -47,7 +47,8 @@ class FairQueue(Generic[T]):
         self._frame_bytes = frame_bytes
         self._virtual_time = 0.0
         self._num_waiting = 0
-        # An empty queue is kept while it is ahead of its fair share, so that rejoining does not reset its start time.
+        # An empty queue is kept while its namespace has had more than its fair share, so that leaving and rejoining gains
+        # nothing.
         self._queues: dict[Namespace, _Queue[T]] = {}
 
     def __len__(self) -> int:

@@ -12,7 +12,7 @@ __all__ = ["Pacer", "RateLimiter"]
 
 _FRAME_SECONDS = 0.002
 _MIN_FRAME_BYTES = 64 << 10
-# Unused time that is carried over, so that a link thread that wakes up late can catch up.
+# The limiter allows a burst of this much unused time, so that a polling thread that wakes up late can catch up.
 _BURST_SECONDS = 0.005
 _BACKGROUND_SHARE = 1 / 16
 

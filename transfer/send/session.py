@@ -344,7 +344,7 @@ class Session:
         hold_true(done or self._state is not SessionState.DONE, "DONE implies that all pages and checksums were sent")
 
     def _choose_frame(self) -> tuple[PagesReady, int, int]:
-        """Return the next frame to send, its size in bytes and the number of queued spans that it takes pages from."""
+        """Return the next frame to send, its size in bytes, and how many entries of the send queue it draws on."""
         frame = self._queued[0]
         count = 1
         nbytes = self._size(frame)

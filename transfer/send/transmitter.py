@@ -138,7 +138,7 @@ class Transmitter:
         self._in_flight[batch] = handoff, *_measure_unqueued(nbytes)
 
     def complete(self, batch: int) -> Handoff:
-        """Release the capacity that a batch took, and return its hand-off."""
+        """Stop counting a completed batch toward the limits on bytes in flight, and return its hand-off."""
         handoff, nbytes, credit = self._in_flight.pop(batch)
         self._scheduler.landed(handoff.traffic, nbytes)
         self._credit.give(credit)

@@ -32,7 +32,7 @@ class LinkSources:
         self._sources = sources
         self._streams: dict[str, str] = {}  # Maps each socket's name in /proc/self/fd to its source address.
         self._destinations: list[str] = []
-        # This is True while a stream connects, unless the streams were redistributed after it got its source address.
+        # Whether a stream is connecting from a source address that was chosen after the streams were last redistributed.
         self._is_connecting = False
 
     def choose(self, stream: int) -> str:

@@ -50,7 +50,7 @@ __all__ = ["RdmaLink", "RdmaTransport"]
 _PROBE_SECONDS = 2.0
 """Timeout for a new rail's test write. It covers the device's retransmissions and leaves time to try another path."""
 _MAX_ATTEMPT = 0xFFFF
-"""The largest stream number and failure count in a handshake."""
+"""The largest value that a handshake can carry as a stream number or as a count of failed attempts."""
 _MAX_SEARCHES = 2048
 
 
@@ -143,7 +143,7 @@ class _Dialer:
         self._token = ""
         # Counts all connection attempts, failed ones too, because a version 0.1 peer chooses its port by the attempt's number.
         self._num_attempts = 0
-        self._last_reached = self.endpoint  # The endpoint is narrowed to the address that accepted the previous connection.
+        self._last_reached = self.endpoint  # Later rails connect to the peer address that accepted the previous connection.
         native_link = connect_verbs(self.regions.endpoint)
         self.link = RdmaLink(
             native_link, self.target, self._join, self.clock, adapters.uses, adapters.steering, self.search, self._list_ports

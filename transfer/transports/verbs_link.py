@@ -227,7 +227,7 @@ class RdmaLink(ReconnectingLink):
                 self._rails.fail_rail(number)
 
     def _review_rails(self) -> None:
-        """End the rails that can no longer work, and mark those that a new one would improve on."""
+        """Close the link's RDMA connections (rails) that can no longer work, and mark those for which a better route exists."""
         if self._search is None:
             return
         for number in list_rails_to_end({number: rail.way.check(rail.mtu) for number, rail in self._queues.items()}):

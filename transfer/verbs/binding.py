@@ -65,7 +65,7 @@ def choose_binding() -> tuple[Any, str]:
 
 
 def explain_installation() -> str:
-    """Return how to get pyverbs for this Python, or "" if it is in use. Raises like :func:`choose_binding`."""
+    """Return instructions for installing pyverbs for this Python, or "" if it is in use. Raises like :func:`choose_binding`."""
     if choose_binding()[0] is not objects:
         return ""
     return (

@@ -66,7 +66,7 @@ class PortChoice:
         return bool(self._backoffs)
 
     def move(self, old: Port, new: Port) -> None:
-        """Move one rail's count to the updated record of its port, after the port's properties have changed."""
+        """Count one rail under its port's new description instead of the old one, after the port's properties have changed."""
         self.remove(old)
         self._rails[new] += 1
 
@@ -111,7 +111,7 @@ class PortChoice:
         self._back_off(port, now)
 
     def shed(self) -> Port:
-        """Remove one rail from the worst port that has any, and return that port."""
+        """Take one RDMA connection (rail) off the least preferred port that has any, and return that port."""
         port = max(+self._rails, key=self._rank)
         self.remove(port)
         return port

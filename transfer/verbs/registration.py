@@ -21,7 +21,10 @@ from kvferry.transfer.verbs.libibverbs.abi import IbvMr, load_library
 __all__ = ["register_dma_buf", "register_memory"]
 
 _FIELDS = range(5, 8)
-"""The words of a pyverbs MR that may hold its ``ibv_mr``. Only other pointers precede it, as the native core also assumes."""
+"""The positions in a pyverbs MR object that may hold its ``ibv_mr`` pointer.
+
+Like the native core, this assumes that only pointers precede it.
+"""
 _SCRATCH = ctypes.create_string_buffer(1)
 
 

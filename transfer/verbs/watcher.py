@@ -81,7 +81,7 @@ class PortWatcher:
                 os.eventfd_write(self._wake_fd, 1)
 
     def _list_followers(self) -> tuple[list[Adapters], bool]:
-        """Return the open adapters and whether any is new. If there are none, the thread must end."""
+        """Return the pools' adapter sets that are still open, and whether any is new. If there are none, the thread must end."""
         with self._lock:
             self._followers = [each for each in self._followers if not each.is_closed]
             if not self._followers:

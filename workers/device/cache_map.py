@@ -166,5 +166,5 @@ def _view_allocation(bands: Sequence[_Band], num_blocks: int) -> DevicePages:
 
 
 def _view_bytes(array: DevicePages, address: int, nbytes: int) -> DevicePages:
-    """Return ``nbytes`` of the allocation of ``array``, from that array's ``address`` on."""
+    """Return a view of ``nbytes`` bytes at ``address``, within the memory allocation that ``array`` belongs to."""
     return view_host_memory(address, (nbytes,)) if isinstance(array, np.ndarray) else array.as_strided((nbytes,), (1,))

@@ -70,7 +70,7 @@ class Credits(Protocol):
 
 
 class PartlyDirectCredits(Credits):
-    """The plan of a load that is packed into staging slots, except for arrays whose whole blocks a direct path can carry."""
+    """The plan of a load that goes through staging slots, except for the arrays that a direct path can carry."""
 
     @abstractmethod
     def list_whole(self) -> list[Credit]:

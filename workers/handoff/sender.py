@@ -79,7 +79,7 @@ class Outgoing(Struct, eq=False):
     # Reports of finished downloads are collected here while no transfer waits for them.
     unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    # A gap is a prefill chunk that was neither downloaded early nor kept in the cache. It stops early downloads.
+    # Whether some prefill chunk is neither in staging slots nor kept in the cache. Early downloads stop until it is.
     has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False

@@ -499,7 +499,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         if connector_metadata.sketches or self._sketcher.tasks:
             self._sketcher.begin_step(connector_metadata.sketches, is_idle=connector_metadata.is_idle)
         worker.agent.num_requests = connector_metadata.num_requests
-        # The fast path is not taken right after a step with transfers, whose state must be cleared first.
+        # A step without transfers skips most work, except right after a step with transfers, whose state must be cleared.
         if not (self._has_work or had_work):
             worker.begin_plain(is_idle=connector_metadata.is_idle)
             return

@@ -181,8 +181,8 @@ class SchedulerSide:
         record = Record(
             RequestId(request.request_id), request, source=self._read_source(request), num_restored=request.num_output_tokens
         )
-        # remote_engine_id is checked too, because another connector clears do_remote_prefill once it has the KV, also for the
-        # request's later samples.
+        # Also recognize a decode request by remote_engine_id, because another connector clears do_remote_prefill once it has the
+        # KV.
         record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
         first_id = RequestId(get_first_sample_id(request))  # With data parallelism, the first sample may be on another engine.
         # This sample of a moving request has its own hand-off, but waits for another sample to cache the prompt.
@@ -260,8 +260,8 @@ class SchedulerSide:
             # A request that may not reuse KV is still looked up, so that its missing blocks get stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # The prefill instance leaves out the last tokens. For a moved request those are output tokens, so fewer are cut from the
-        # prompt.
+        # The prefill instance does not compute the last tokens. For a moved request those are output tokens, so less of the
+        # prompt is missing.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:

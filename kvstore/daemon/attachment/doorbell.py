@@ -189,7 +189,7 @@ class DoorbellReader:
             handoff.finish()
         except KvferryError as error:
             handoff.abort(error)
-        except Exception as unexpected:  # A bug in one hand-off must not affect the others.
+        except Exception as unexpected:  # Catch any error, so that a bug in one hand-off does not affect the others.
             log.exception("internal error in a hand-off")
             handoff.abort(InternalError("a hand-off failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected)))
         self.forget(push)

@@ -84,7 +84,7 @@ class Callers:
 
 
 class _Caller:
-    """One peer's channel. Its end cancels the peer's requests."""
+    """The hand-off channel from one peer sidecar. Closing it cancels that peer's requests."""
 
     def __init__(self, sock: socket.socket, cipher: Cipher | None, submit: Submit, forget: Callable[[_Caller], None]) -> None:
         self._submit = submit
@@ -128,7 +128,8 @@ class _Caller:
         """
         if answer.promised is None:
             self._calls.pop(number, None)
-        with self._lock:  # The lock makes a request's last answer the last write, which flushes the answers that TCP holds back.
+        # The lock ensures that the answer for a request's last rank is written last, because that write flushes the earlier ones.
+        with self._lock:
             cohort.discard(number)
             self._channel.send([replace(answer, id=number)], bool(cohort and answer.reports))
 

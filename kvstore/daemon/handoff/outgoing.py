@@ -58,7 +58,7 @@ class Deferred:
         self._is_due = False
 
     def expect(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule a flush. Doing so while the loop is awake saves a wake-up if work is added soon."""
+        """Schedule the deferred work to run. Doing that now, while the event loop is awake, saves waking it later."""
         if not self._is_due:
             self._is_due = True
             loop.call_soon_threadsafe(loop.call_at, (loop.time() // _DEFERRED_SECONDS + 1) * _DEFERRED_SECONDS, self.flush)

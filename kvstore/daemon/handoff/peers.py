@@ -46,7 +46,8 @@ class _Peer:
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
-        self.relayed: dict[int, Callable[[], None]] = {}  # These functions cancel the queued calls that were sent by RPC instead.
+        # The cancel functions of the hand-off requests that were sent by RPC because the peer has no channel.
+        self.relayed: dict[int, Callable[[], None]] = {}
         self.is_released = False
         # This is set to retry the channel at once, because no RPC can carry a request for a direct path.
         self.needs_channel = asyncio.Event()

@@ -59,7 +59,8 @@ class PoolPlane:
         self.call = call
         self._pool = pool
         self.pushes = pool.pushes
-        self.pushes.deferred = log.deferred  # All pools share one queue, so that one timer records all ranks of a request.
+        # All pools share one queue of deferred logging, so that one timer covers all ranks of a request.
+        self.pushes.deferred = log.deferred
         self.loop = asyncio.get_running_loop()
         self.num_layers = pool.generation.store.layout.layers
         self._log = log

@@ -150,7 +150,7 @@ def measure(
                 link.end()
     except KvferryError as error:
         result.error = error
-        # If the handshake works but a single packet then gets no response, a long CPU run queue is not the cause.
+        # If the handshake works but a single packet then gets no response, the link is at fault and not a lack of CPU.
         is_silent = "RDMA device is unreachable" in error.what
         starvation = read_starvation()
         result.cpu_wait_fraction = starvation.stalled if is_silent else starvation.total

@@ -16,7 +16,7 @@ from kvferry.transfer.fabric.port_counters import PortCounters, open_counters
 from kvferry.transfer.verbs.device import Port
 
 RECENT_SECONDS = 10.0
-"""How long a flap or an error count is reported with a port's probes."""
+"""For this long after a port has flapped or counted errors, its probe results mention that."""
 
 # The sysfs counters in which drivers report sent and received data, and their unit in bytes. InfiniBand's counters count 32-bit
 # words.

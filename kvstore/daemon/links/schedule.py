@@ -59,7 +59,7 @@ class ProbeSchedule:
         return True
 
     def take_next(self, now: float) -> ProbeOrder | None:
-        """Return the order to carry out now. Probes of single suspect rails go first, unless another is overdue."""
+        """Return the next probe to run. Probes of single suspect rails go first, unless a routine one is overdue."""
         due = self.list_due(now)
         if not self._orders:
             self._triggers.clear()

@@ -124,7 +124,7 @@ class Reporter:
             return _REPORT_SECONDS
         if contents.has_work:
             contents.step()
-        # Check the inventory whenever a node had to register again. Only the Redis directory counts such joins.
+        # Check the block inventory whenever this node had to register again. Only the Redis directory reports that.
         if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:
             self._num_joins = num_joins
             self._check_at = now()

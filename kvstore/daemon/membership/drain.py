@@ -82,7 +82,7 @@ class Drain:
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
 
     def _count_holders(self) -> int:
-        """Return the number of unfinished requests: the maximum over the engine and the pools, which each see the same ones."""
+        """Return the number of unfinished requests. The engine and the pools see the same ones, so the largest count is used."""
         leases = {migration.lease for migration in self._migrations.values()}
         # A drain does not wait for the blocks of a failed direct load (a hold with a ``cause``). That hold ends with the engine.
         counts = (sum(each.owner not in leases and not each.cause for each in node.status().holdings) for node in self._pools)

@@ -253,7 +253,7 @@ class Gate:
             return
         if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
-            # An explicit (ASKED) eviction would also remove the key from the disk, which must keep its own version.
+            # Do not record this as an explicit eviction, because that would also delete the disk's own version of the value.
             why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
             store.ask(lambda pool, _: pool.evict((key,), why))
         elif version.stamp:

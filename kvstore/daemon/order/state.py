@@ -208,7 +208,7 @@ class Order:
         return int((self._now() - self.issued_by[floor.scope]) * SECOND)
 
     def learn(self, floor: Floor, lead: int = 0, age: int = 0) -> None:
-        """Apply an erase that was issued elsewhere.
+        """Apply an erase that another sidecar has issued.
 
         ``lead`` is the nanoseconds by which the local clock is ahead of the sender's.
         """

@@ -193,10 +193,10 @@ class BasePool:
         self.drained = asyncio.Event()
         self.session_or_none: WorkerSession | None = None
         self.last_worker: WorkerInfo | None = None
-        # The pool has no generation before the first worker, or while it changes its layout or model.
+        # The pool's blocks for the current model and layout. None before the first worker, and while either changes.
         self.generation_or_none: PoolGeneration | None = None
         self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
-        # The result of a thread that is closing a pool generation or growing the arena.
+        # The pending result of a thread that is closing the previous model's state or growing the pool's memory.
         self._pending: asyncio.Future[None] | None = None
         self._may_lack_arena = False  # Stays set if growing the arena fails, because the old arena is released first.
         self._num_sessions = 0
@@ -361,7 +361,7 @@ class BasePool:
             await wait_for_event(self._new_deadline, seconds)
 
     async def close(self) -> None:
-        """Close the current generation and join the doorbell threads."""
+        """Close the pool's block store and links, and join the doorbell threads."""
         if self.generation_or_none is not None:
             await asyncio.to_thread(self.generation_or_none.close)
         # Waiting for aborted transfers may time out safely, because one that is still connecting will never read the arena.
@@ -376,7 +376,7 @@ class BasePool:
         self.generation_or_none = None
 
     def _sweep_within(self, seconds: float) -> None:
-        """Wake the sweeper if it would sleep through a deadline that was just set. Thread-safe."""
+        """Wake the task that expires grants and leases, if it would sleep past a deadline that was just set. Thread-safe."""
         if self.clock.now() + seconds < self._next_sweep:
             self._loop.call_soon_threadsafe(self._new_deadline.set)
 
@@ -431,7 +431,7 @@ class BasePool:
         self.lookups.serve(self.generation_or_none.store)
 
     async def _finish_pending(self) -> None:
-        """Wait for the thread that closes a generation or grows the arena. If cancelled, the next attachment waits instead."""
+        """Wait for the thread that closes the old block store or grows the memory. If cancelled, the next attachment waits."""
         if (pending := self._pending) is not None:
             await asyncio.wait([pending])
             self._pending = None

@@ -184,7 +184,7 @@ class CachePool(BasePool):
             self._end_deletions(store, (head,))
 
     def is_being_deleted(self, key: BlockKey) -> bool:
-        """Return whether a lookup from ``key`` must miss because a deletion is pending.
+        """Return whether a lookup that starts at ``key`` must miss, because that block is being deleted.
 
         The block's writer may still read it back.
         """

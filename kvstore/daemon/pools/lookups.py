@@ -60,7 +60,7 @@ class Lookups:
         self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
 
     def serve(self, store: Store) -> None:
-        """Switch to a new pool generation, and record why the previous one's blocks are gone."""
+        """Follow a new block store after a change of model or layout, and record why the old one's blocks are gone."""
         before = self._store
         self._store = store
         self._position = 0

@@ -114,7 +114,7 @@ class Store:
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self.counted: set[GrantId] = set()
-        """The grants for which the ``settled`` callback runs whenever pages arrive, and not only at the end."""
+        """The grants whose waiters are notified each time that pages arrive, and not only when the transfer ends."""
         # The holds of departed workers that may still access their blocks. The value says whether a peer may still read them too.
         self._fences: dict[OwnerId, bool] = {}
         # The start time of each hold that began before an erase of its namespace. Its blocks are never cached.
@@ -423,7 +423,10 @@ class Store:
 
     @contextmanager
     def counting(self, grant: GrantId) -> Iterator[None]:
-        """Call ``settled`` on every arrival for ``grant`` within this context. Supports one caller per grant."""
+        """Within this context, notify the waiter of ``grant`` each time that pages arrive.
+
+        Only one caller per grant may do so.
+        """
         self.counted.add(grant)
         try:
             yield
@@ -592,10 +595,10 @@ class PoolGeneration:
     receiver: Receiver
 
     def serves(self, layout: Layout, fingerprint: Fingerprint) -> bool:
-        """Return whether a worker with this sized layout and fingerprint can reuse the generation."""
+        """Return whether a worker with this layout, pool size and fingerprint can reuse the existing blocks."""
         return self.store.stored_layout == layout and self.store.fingerprint == fingerprint
 
     def close(self) -> None:
-        """Fail all hand-offs, close all links and join their threads. The generation does not access the arena afterwards."""
+        """Fail all hand-offs, close all links and join their threads. None of them accesses the pool's memory afterwards."""
         self.engine.close()
         self.receiver.close()

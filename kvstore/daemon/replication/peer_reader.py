@@ -129,7 +129,7 @@ class PeerReader:
                 try:
                     await self._read_range(reading, stored, len(keys), offers)
                 finally:
-                    num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
+                    num_cached = reading.seal(stored)  # Cache the blocks that have arrived, even if the read was cancelled.
             if reading.first_peer is None or store.count_prefix(keys[:1]):
                 return num_cached
             # The peer that sent the first block had an outdated value, which was dropped on arrival. Try the other peers.

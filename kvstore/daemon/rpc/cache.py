@@ -290,7 +290,7 @@ class CacheServices:
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
         must_save = is_value and self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self.forget(request.owner)
-        # Release the blocks after the response has been sent, while the client prepares its next call.
+        # Release the blocks only after responding, so that the work overlaps with the client preparing its next call.
         asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
         if must_save:
             await self._node.gate.save_put()

@@ -280,7 +280,10 @@ class Catalog:
         return set(compress(descends, descends.values()))
 
     def _walk(self, key: BlockKey | None, known: Mapping[BlockKey, float]) -> tuple[dict[BlockKey, None], BlockKey | None]:
-        """Follow parents until the root or a known, missing or repeated key. Return the keys passed, and that key."""
+        """Follow parent links up to the root or to a known, missing or repeated key.
+
+        Return the keys visited and that last key.
+        """
         chain: dict[BlockKey, None] = {}
         while key is not None and key not in known and key not in chain and (entry := self.get(key)):
             chain[key] = None

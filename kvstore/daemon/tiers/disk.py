@@ -145,7 +145,7 @@ class DiskTier:
         return None if self._is_disabled or self._blocks is None else self._blocks.index
 
     async def find_format_dirs(self) -> tuple[Path, ...]:
-        """Wait until the current generation's files are open, and return those of their directories that are in service."""
+        """Wait until the disk files for the current model are open, and return their directories that are in service."""
 
         async def do_nothing(_: DiskBlocks) -> int:
             return 0
@@ -481,7 +481,7 @@ class DiskTier:
             self._failure = ""
 
     async def _open_current(self) -> DiskBlocks:
-        """Wait for a pool generation that caches blocks, and open its files afresh, since a failure may have lost writes."""
+        """Wait until a worker that caches blocks attaches, and reopen its disk files, since a failure may have lost writes."""
         self._blocks = None
         self._store = None
         while True:

@@ -46,7 +46,7 @@ class Keeper:
     def __init__(self, node: CachePool, disk: DiskTier) -> None:
         self._node = node
         self._disk = disk
-        self._store: Store | None = None  # The pool generation whose pin file has been read.
+        self._store: Store | None = None  # The block store, one per model and layout, for which the pin file has been read.
         self._pins: dict[BlockKey, SavedPin] = {}
         self._written: dict[BlockKey, SavedPin] | None = None  # The pins that the pin file contains, or None if that is unknown.
         # The disk index last seen. A new index means that the directories have changed and need the pin file again.

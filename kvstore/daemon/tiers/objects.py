@@ -99,7 +99,7 @@ class _Download(NamedTuple):
 
 
 class _Pool:
-    """The tier's state for one pool generation."""
+    """The object tier's state for one model and layout of the pool."""
 
     def __init__(self, store: Store, arena: Bytes, bucket: Bucket, now: float) -> None:
         layout = store.layout
@@ -373,7 +373,7 @@ class ObjectTier:
             del self._interrupted[next(iter(self._interrupted))]
 
     async def _find_due(self, pool: _Pool, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
-        """Return the runs to upload next: new ones, and then those that are to be checked again."""
+        """Return the objects to upload next: new ones, and then those whose existence is due to be checked."""
         if pool.has_only_values:
             return []
         await pool.backlog.catch_up()
@@ -384,7 +384,7 @@ class ObjectTier:
             pool.backlog.requeue(ends)
 
     def _current(self) -> _Pool | None:
-        """Return the state for the current pool generation, or None if there is none."""
+        """Return the object tier's state for the pool's current model and layout, or None if no worker has set them."""
         store = self._node.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
             self._pool = _Pool(store, self._arena, self._bucket, self._clock.now())
@@ -430,7 +430,7 @@ class ObjectTier:
         return True
 
     async def _is_uploaded(self, pool: _Pool, run: Run, name: str) -> bool:
-        """Return whether the bucket has a run that is neither erased nor about to expire."""
+        """Return whether the bucket has a copy of this object that is neither erased nor about to expire."""
         found = await self._bucket.inspect(name)
         if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
             return False
@@ -520,7 +520,7 @@ class ObjectTier:
             await asyncio.gather(*reading, return_exceptions=True)
 
     async def _get(self, pool: _Pool, name: str, deadline: float, tenant: int) -> _Download | None:
-        """Download and verify a run for a request of ``tenant``. Return None if it is missing, corrupt, erased or late."""
+        """Download and verify one object of blocks for ``tenant``. Return None if it is missing, corrupt, erased or too slow."""
         block_bytes = pool.store.layout.block_bytes
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:

@@ -72,7 +72,10 @@ class PendingRuns:
         return self._has_tails and is_tail(key)
 
     def list_oldest(self, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
-        """Return runs and leave them queued. Omit those whose last key is in ``skip``, and drop those that have lost a block."""
+        """Return the oldest pending uploads, and leave them queued.
+
+        Omit those whose last key is in ``skip``, and drop those that have lost a block.
+        """
         while max_runs > 0:
             ends = [end for end in self._ends.list_oldest(max_runs + len(skip)) if end not in skip][:max_runs]
             runs = list(filter(None, map(self._find_run, ends)))

@@ -70,12 +70,12 @@ class LruGuard:
         self._debt -= _FORGIVEN_PER_BLOCK * num_blocks
 
     def supersede(self, visit: int, num_blocks: int) -> None:
-        """Remove blocks from the count of their previous use, ``visit``, because they are being used again."""
+        """Remove blocks from their old position in the simulated LRU order, ``visit``, because they are being used again."""
         if (epoch := bisect(self._starts, visit) - 1) >= 0:
             self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
 
     def count_reuse(self, visit: int, num_blocks: int, *, is_hit: bool) -> None:
-        """Update the deficit against LRU when a request wants blocks that were last used in ``visit``."""
+        """Update how far the policy's hits lag behind LRU's, when a request wants blocks that were last used in ``visit``."""
         num_lru_hits = min(num_blocks, max(0, self.num_cached - self._count_later(visit)))
         self._debt = max(self._debt, -_MAX_CREDIT * self._size)
         self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks

@@ -88,7 +88,7 @@ class ReuseModel:
         return number
 
     def sample_release(self, class_: int, now: float, num_cached: int) -> int:
-        """Like :meth:`add_release`, but record only a sample, so that the model's window spans 2 * ``num_cached`` releases.
+        """Record only a sample of releases, so that the model's window of data spans 2 * ``num_cached`` of them.
 
         Returns -1 for a release that is skipped.
         """
@@ -195,7 +195,10 @@ def _find_bins(ages: Floats) -> Ints:
 
 
 def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
-    """Return the ratio of actual to expected reuses in each class's group, by age bin. Sparse data gives about 1."""
+    """Return correction factors for each block class and age: its group's actual over expected reuses.
+
+    Sparse data gives about 1.
+    """
     present, rows = np.unique(groups, return_inverse=True)
     reused, expected = (_count(len(present), rows[:, None], _BINS, each) for each in (reused, expected))
     factors = np.ones_like(reused)

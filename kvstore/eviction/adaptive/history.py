@@ -56,7 +56,7 @@ _MAX_SIGN_GAP = 64
 
 
 class Group(NamedTuple):
-    """Consecutive released blocks that were last used together, in ``visit``. The fields from ``key`` on describe the first.
+    """Consecutive released blocks that were last used together. The fields from ``key`` on describe the first of them.
 
     ``acquired_at`` is 0 unless the block has been cached since it was stored.
     """

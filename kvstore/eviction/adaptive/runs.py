@@ -20,7 +20,8 @@ Estimator = Callable[[NDArray[np.intp], NDArray[np.float64]], NDArray[np.float64
 _get_key = attrgetter("key")
 _get_parent = attrgetter("parent")
 _MIN_RANKED = 64
-_TIE_BREAK = 1e-13  # A run's value rises by this fraction per earlier release, so that the oldest of equal runs is evicted first.
+# Equally valuable runs of blocks are separated by this fraction per release, so that the oldest is evicted first.
+_TIE_BREAK = 1e-13
 
 
 @dataclass(slots=True, eq=False)
@@ -47,7 +48,7 @@ class Runs:
         # For each block key, the number of cached runs that continue its prefix. A block that has any cannot be evicted yet.
         self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
-        self._cut: _Run | None = None  # The run from which the latest block was evicted.
+        self._cut: _Run | None = None  # The run of blocks from which the latest eviction took its last block.
         # The following arrays have one element per run, so that NumPy can rank all runs at once.
         self._classes = np.zeros(num_blocks, np.intp)
         self._times = np.zeros(num_blocks)

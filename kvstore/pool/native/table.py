@@ -264,7 +264,7 @@ class NativeTable(BlockTable):
             self._follow_releases(now)
 
     def _follow_releases(self, now: float) -> None:
-        """Tell the policy and the predictor about the blocks that the core has just queued."""
+        """Report the blocks that the native core has just made evictable to the eviction policy and the hit predictor."""
         self._policy.follow_release(now)
         if protected := self._core.take_unsampled():
             self.predictor.forget(protected)

@@ -125,7 +125,7 @@ class _Stored(Mapping[BlockKey, Block]):
 
 
 class _Computed(Mapping[K, V]):
-    """A mapping of the keys that ``has`` accepts. Listing or counting them scans the pool."""
+    """A read-only mapping that is computed on demand, over the keys that ``has`` accepts. Iterating scans the pool."""
 
     def __init__(self, list_keys: Callable[[], list[K]], has: Callable[[K], object], compute: Callable[[K], V]) -> None:
         self._list_keys = list_keys

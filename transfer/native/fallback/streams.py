@@ -85,7 +85,7 @@ class StreamReader:
         return True
 
     def divert(self, owner: object) -> None:
-        """Discard the rest of the current receive if its buffers belong to ``owner``."""
+        """Discard the rest of the incoming payload if it is being written to the buffers of ``owner``."""
         if self._fill.left and self._fill.owner is owner:
             self._fill.divert()
 
@@ -137,7 +137,7 @@ class StreamWriter:
                 self._frame = None
 
     def detach(self, owner: object) -> None:
-        """Send the rest of the current frame from a copy if its buffers belong to ``owner``."""
+        """If the frame being sent uses the buffers of ``owner``, copy its unsent bytes so that those buffers can be reused."""
         if self._frame is not None and self._frame.owner is owner:
             self._frame.detach()
 

@@ -1,4 +1,4 @@
-"""Windows are the sets of extents that peers may write. The endpoint's lock guards both the windows and the writes."""
+"""Tracks write windows, the byte ranges that peers are allowed to write. The endpoint's lock guards them and the writes."""
 
 from __future__ import annotations
 

@@ -167,7 +167,7 @@ class RouteSearch:
                 if self._target not in peer.without_surveys:
                     peer.without_surveys.append(self._target)
                 return
-            # The peer does support route tests, so its earlier refusal had another cause.
+            # A peer that lists its addresses supports route tests, so an earlier refusal of one had another cause.
             if self._target in peer.without_surveys:
                 peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()

@@ -72,7 +72,10 @@ class RouteTable:
         self._record_success(source, destination, now)
 
     def record_rail_failure(self, source: PortGid, destination: PortGid | None, why: str, now: float) -> None:
-        """Record that a rail broke or could not connect. Without a ``destination``, all routes of ``source`` are suspect."""
+        """Record that an RDMA connection broke or failed to open.
+
+        Without a ``destination``, all routes of ``source`` are suspect.
+        """
         self._attempts[source] = self.get_attempts(source).add_failure(why, now)
         for each in [destination] if destination else self.list_reached(source):
             self._record_failure(source, each, why, now)
@@ -210,7 +213,7 @@ def list_routes(local: Sequence[PortAddress], remote: Sequence[PortAddress]) -> 
 
 
 def _classify(address: PortAddress) -> tuple[int, ...]:
-    """Return a value that is equal for addresses that can exchange packets."""
+    """Return an RDMA address's compatibility class: only addresses of the same class can exchange packets."""
     if address.is_infiniband:
         return ()
     ip = address.ip

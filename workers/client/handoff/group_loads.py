@@ -137,8 +137,8 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # The requests declare all blocks as cached. The sender then counts each by the fraction of the offer that it states, and
-        # not by its blocks, and replies with the metadata.
+        # Each request declares all blocks as cached. That makes the sender measure progress by the request's stated share of the
+        # hand-off instead of by blocks, and reply with the metadata.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:

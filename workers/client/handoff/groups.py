@@ -215,11 +215,11 @@ class GroupedCache:
         return {number: _describe_view(own, self.rank) for number, own in arrays.items() if any(len(each.pages) for each in own)}
 
     def is_direct(self, share: Share) -> bool:
-        """Return whether a direct path can transfer these shards. It cannot address separately sharded sections within a page."""
+        """Return whether a direct path can transfer these shards. It cannot if a page has several separately sharded sections."""
         return not share.shards or len(self._arrays[share.array].parts) == 1
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[Indices], num_written: int = MAX_BLOCKS) -> Packed:
-        """Locate ``pieces`` in the blocks of ``tables``, and assign them staging slots.
+        """Locate the requested slices of KV in the blocks of ``tables``, and assign them staging slots.
 
         Raises LayoutMismatchError unless this rank has all of them.
 

@@ -215,7 +215,7 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # A version stamp shows that the put took effect, even if another pool has replaced the value since.
+            # The put took effect if its block has a version timestamp, even if another pool has replaced the value since.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -314,7 +314,7 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
         batch = left = tuple(heads[first : first + max_deletes])
         pause = _MIN_RETRY_SECONDS
         while True:
-            # This hides only a failed disk, because a lost sidecar also fails the probe that follows.
+            # Ignoring this error hides only a failed disk, because a lost sidecar also fails the next call.
             with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):

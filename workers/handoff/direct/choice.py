@@ -1,4 +1,4 @@
-"""Chooses the path of each load from what is known of its sources, and caps the blocks that direct transfers hold. Pure."""
+"""Chooses a direct path or staging for each load, from its peers' history, and limits the blocks in direct transfers. Pure."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class PathChooser:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
     def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
-        """Record that a path has delivered the test pattern intact. If ``tokens`` is None, require a new test instead."""
+        """Record that a direct path has delivered its test pattern intact. If ``tokens`` is None, require a new test instead."""
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset

@@ -177,7 +177,7 @@ class NixlReader:
         while True:
             source.run(self._device)
             with self._lock:
-                if not source.is_idle():  # A read arrived while the source was disconnecting.
+                if not source.is_idle():  # A new read arrived while the connection to this prefill rank was being closed.
                     continue
                 del self._sources[source.name]
                 is_last = self._is_closed and not self._sources

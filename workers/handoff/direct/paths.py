@@ -36,7 +36,7 @@ _CHECK_SECONDS = 2.0
 
 
 class View(NamedTuple):
-    """Page arrays of one cache ``group`` that have the shape of ``layout``."""
+    """The KV arrays of one cache ``group`` that have the same ``layout``. A direct path transfers each such *view* separately."""
 
     group: int
     pages: Sequence[DevicePages]

@@ -188,7 +188,7 @@ class Releases:
         intercept(queue.scheduler.request_retirer, "retract", retract)
 
     def resume(self, request: Any) -> None:
-        """Release a request's KV if it has ended."""
+        """Carry out the deferred release of a request's KV, if the request finished while that KV was offered for a move."""
         if release := self._pending.pop(request, None):
             release()
 

@@ -213,8 +213,8 @@ class Receiver(Transfer, BaseKVReceiver):
         return int(KVPoll.Success)
 
     def _release_peers(self) -> None:
-        # The prefill instance's cached addresses are dropped even after an abort, because a router aborts a request that hangs on
-        # outdated ones.
+        # Forget the prefill instance's cached addresses even after an abort. Outdated addresses make a request hang, which a
+        # router ends by aborting it.
         if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
             del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
         if self._incoming is None:

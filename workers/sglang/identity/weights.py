@@ -48,7 +48,8 @@ class Identity:
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
-        self._stale_version: str | None = _DEFAULT_VERSION  # This weight version is known not to describe the current weights.
+        # The weight version that was current before an unnamed update, and so no longer describes the weights.
+        self._stale_version: str | None = _DEFAULT_VERSION
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
                 base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))

@@ -82,7 +82,7 @@ class Results:
             self._token_offset = num_tokens
 
     def _truncate(self, result: Result, num_tokens: int, num_chars: int) -> Result:
-        """Return a result as it would be if the output so far had only this length."""
+        """Return an engine result cut back to an earlier length of the output."""
         lists = {name: each[: num_tokens - self._token_offset] for name, each in _get_lists(result).items()}
         meta = _build_counts(result, num_tokens) | {"finish_reason": None}
         return _edit(result, result["text"][: num_chars - self._char_offset], lists, meta)

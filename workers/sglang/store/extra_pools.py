@@ -50,7 +50,8 @@ class ExtraPool:
         whole_bytes = self._pages.nbytes * self._share.num_parts
         self._blocks_per_page = -(-whole_bytes // self._block_bytes)
         self._start = self._pages.nbytes * self._share.part
-        is_last = self._share.part == self._share.num_parts - 1  # The last rank also zeroes the rest of the last block.
+        # Whether this is the last rank to share the blocks, which also zeroes the unused end of the last one.
+        is_last = self._share.part == self._share.num_parts - 1
         self._part_bytes = self._blocks_per_page * self._block_bytes - self._start if is_last else self._pages.nbytes
         index, size = locate_shard(self._share)
         owners = f"{self._share.pool_layout.heads} {'heads' if share else 'ranks'} {index}/{size}"
@@ -77,7 +78,7 @@ class ExtraPool:
         return num_read
 
     def _split(self, keys: Sequence[str], host_indices: Any) -> Iterator[tuple[Sequence[str], Indices, _Parts]]:
-        """Yield the same batches of keys on every rank, each with its pages in the pool and a zeroed buffer."""
+        """Yield the keys in batches that are equal on all ranks, each with its host pages and a zeroed buffer."""
         size = max(1, _MAX_CALL_BYTES // (self._blocks_per_page * self._block_bytes))
         pages = list_pages(self._pool, host_indices, len(keys))
         for first in range(0, len(keys), size):
@@ -93,7 +94,7 @@ def _name_dtypes(pool: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """Each of ``rows`` is a rank's part of a stored page, from the byte ``start`` on."""
+    """One rank's bytes of some stored pages. Each of ``rows`` belongs at the offset ``start`` of its page."""
 
     rows: Bytes
     start: int

@@ -134,7 +134,7 @@ def check_worker(worker: object) -> None:
 
 
 def loses_routed_experts(engine: VllmConfig) -> bool:
-    """Return whether the engine reports routed experts, and would accept external KV for tokens whose experts it lacks."""
+    """Return whether loading external KV would corrupt the routed experts that this engine reports for each token."""
     is_enabled = getattr(getattr(engine, "aux_output_config", None), "enable_return_routed_experts", False)
     is_enabled = is_enabled or getattr(engine.model_config, "enable_return_routed_experts", False)
     return bool(is_enabled and find_missing(_ROUTED_EXPERTS))

@@ -191,7 +191,7 @@ def find_refusal(error: Exception) -> str | None:
 
 
 def replay(processor: Any, state: Any, output: Output) -> Any:
-    """Give an earlier output to the ``RequestState`` as if the engine had produced it, and return the result, if any."""
+    """Feed an output from before a failover to vLLM's ``RequestState`` as if it were new, and return the result, if any."""
     from vllm.v1.engine import EngineCoreOutput, FinishReason
 
     logprobs = state.logprobs_processor

@@ -142,7 +142,7 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
-    """Return a function that says whether a step is in flight whose blocks the scheduler will not free until it ends.
+    """Return a function that says whether a running step is still keeping vLLM's scheduler from freeing blocks.
 
     Call this while vLLM creates its scheduler.
     """

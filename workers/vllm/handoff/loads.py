@@ -42,7 +42,8 @@ log = logging.getLogger(__name__)
 # If a prefill engine dies under concurrent dispatch, the prompt may have crashed it. The router gets this long to abort the
 # request before this engine recomputes the same prompt.
 _CRASH_GRACE_SECONDS = 2.0
-_MAX_REQUEST_ID = 200  # Longer request IDs are cut to their last characters, which vLLM makes unique.
+# The longest request ID that is sent to a sidecar. Longer ones keep their last characters, which vLLM makes unique.
+_MAX_REQUEST_ID = 200
 
 
 @dataclass(slots=True)

@@ -43,7 +43,7 @@ class _Prefill(Struct, eq=False):
     """One attempt to compute a prompt, with an offer per head shard."""
 
     prompt: Prompt
-    promised: bytearray  # This has a 1 for each block that became readable before the prefill's last step.
+    promised: bytearray  # One flag per block, set if the block was made available to decode ranks before the prefill's last step.
     offers: list[Outgoing] = field(default_factory=list)
     # These are the runs of blocks that became readable before the last step, keyed by their first position.
     chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)

@@ -17,7 +17,7 @@ from kvferry.workers.vllm.compat.types import Request, Step
 
 
 class Written(NamedTuple):
-    """The numbers of a prompt's leading tokens whose KV is final before the previous step, and before the current one."""
+    """How many leading tokens of a prompt had their final KV before the previous step, and how many before the current one."""
 
     before_previous: int = 0
     before_current: int = 0

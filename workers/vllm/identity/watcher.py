@@ -70,7 +70,7 @@ class WeightWatcher:
         self._update = Update()
         self._in_session = False  # This is set between start_weight_update and finish_weight_update.
         self._may_have_changed = False
-        # This checksum of the parameters detects unobserved writes. An observed update resets it to None.
+        # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
         self._num_adapter_swaps = 0
         self._is_reported = True
@@ -100,7 +100,7 @@ class WeightWatcher:
         return self.report
 
     def refresh(self, view: WeightView) -> bool:
-        """Bring :attr:`report` up to date before a step, and return whether the scheduler planned the step with it."""
+        """Update the rank's weight report before a step, and return whether the scheduler knew these weights when it planned."""
         rank = self.report.rank
         if self._may_have_changed or view.num_checks > self.report.num_checks:
             self._advance(view.num_checks)

@@ -43,7 +43,7 @@ class Call(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Pieces of KV that fit one allocation of receive slots, which the prefill ranks in ``calls`` fill together."""
+    """The slices of KV that fit into one allocation of staging slots, and the requests to the prefill ranks that send them."""
 
     pieces: tuple[Piece, ...]
     calls: tuple[Call, ...]

@@ -212,7 +212,7 @@ def _choose_holders(
 
 
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
-    """Yield the ranges of this rank's kernel blocks that come from ``route``. ``theirs`` is the prefill engine's DCP size."""
+    """Yield the ranges of this rank's attention-kernel blocks that ``route`` supplies. ``theirs`` is the prefill's DCP size."""
     first = table.end - len(table.blocks)
     size = layer.units_per_block
     if not table.blocks:

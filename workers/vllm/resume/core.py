@@ -81,7 +81,7 @@ class ResumedRequests:
         return self._models.last_planned_step
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether the weights and adapter can be reported for a first token that a prefill instance has sampled."""
+        """Return whether this engine can already name the weights and adapter for a first token from a prefill instance."""
         return self._models.can_report(req_id)
 
     def take_report(self, req_id: str) -> dict[str, Any]:

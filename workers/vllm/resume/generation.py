@@ -60,7 +60,7 @@ class Prompt:
     replayed: dict[int, Any] = field(default_factory=dict)
 
     def advance(self, sample: Sample, num_recorded: int) -> None:
-        """Apply the scheduler's reports of weights and adapter up to a sample's first ``num_recorded`` output tokens."""
+        """Update which weights and adapter are recorded for a sample, up to its first ``num_recorded`` output tokens."""
         sample.num_recorded = num_recorded
         while sample.reports and sample.reports[0][0] < num_recorded and self.resolved is not None:
             _, report = sample.reports.popleft()

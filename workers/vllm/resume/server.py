@@ -97,7 +97,7 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # Running samples are applied last, because they have the latest weights.
+        # Process the samples that are still running last, because they have the latest weights.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
@@ -235,7 +235,8 @@ class ServerAdapter:
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
-        if result.finished if result else state.parent_req is None:  # Without streaming, only the last sample has a result.
+        # Without streaming, only the last sample of a request to finish produces a result.
+        if result.finished if result else state.parent_req is None:
             compat.end_results(state)
         return False
 

@@ -140,8 +140,8 @@ class Chains:
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            # A model with only recurrent states does not mark them as tails, because they are the only prefixes that an operator
-            # can list.
+            # A model with only recurrent states stores them under ordinary keys, because operators would otherwise have no
+            # prefixes to list.
             keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
 

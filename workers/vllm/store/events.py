@@ -42,7 +42,10 @@ Change = StoredBlock | EvictedBlock
 def list_stored_blocks(
     names: Sequence[bytes], token_ids: tuple[int, ...], size: int, namespace: Namespace
 ) -> tuple[StoredBlock, ...]:
-    """Return the events for a prompt's blocks of ``size`` tokens. The last ones may lack vLLM's hashes, ``names``."""
+    """Return the KV events that report a prompt's blocks of ``size`` tokens as stored.
+
+    ``names`` are their vLLM hashes, which the last blocks may lack.
+    """
     return tuple(describe_block(names, token_ids, size, namespace, index) for index in range(len(names)))
 
 

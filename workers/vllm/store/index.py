@@ -173,7 +173,7 @@ class _Calls:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a part of a request has not fitted into the socket yet."""
+        """Whether part of an RPC to the sidecar is still waiting for room in the socket's buffer."""
         return self._framed is not None and self._framed.is_open and self._framed.transport.get_write_buffer_size() > 0
 
     async def call(self, method: rpc.Rpc[Any, A], request: object) -> A:
@@ -377,7 +377,7 @@ class _Index:
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
-        # The second lookup is named as a probe, so that the pool's statistics count the prompt only once.
+        # Mark the second lookup as a probe, so that the pool's hit statistics count the prompt only once.
         if number in (_EARLIER_CHAIN, _EARLIER_TAIL):
             name = RequestId(PROBE_PREFIX + name)
         part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)

@@ -270,8 +270,7 @@ class StorePlanner:
     ) -> tuple[tuple[BlockId, ...], dict[str, tuple[BlockId, ...]]]:
         """Return the blocks that the engine lacks between its cached tokens and ``boundary``, and their slots in each pool."""
         chains = self._chains
-        # With full attention, every stored block after the first boundary beyond the cached tokens is needed, so those are taken
-        # in bulk.
+        # With full attention, all stored blocks beyond the engine's cached prefix are needed, so they are selected in bulk.
         first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
         first = num_cached // chains.unit_tokens * chains.blocks_per_unit
         middle = first_whole * chains.blocks_per_unit

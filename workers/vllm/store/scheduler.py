@@ -73,7 +73,7 @@ class StoreScheduler:
         self._generation = 0
         self._retracted: list[Change] = []
         self._accesses: dict[int, StoreAccess | None] = {}
-        self._latest: dict[int, StoreAccess] = {}  # This has the pool to which each rank is or was last attached.
+        self._latest: dict[int, StoreAccess] = {}  # The store pool to which each rank is attached, or was last.
         self._local: list[StoreAccess] = []
         self._relays: dict[int, StoreAccess] = {}
         self._relayed: list[Order] = []
@@ -305,7 +305,7 @@ class StoreScheduler:
 
 
 def _is_reachable(access: StoreAccess) -> bool:
-    """Return whether this process can call a pool. Pods on one host can have different sockets at the same path."""
+    """Return whether this process can reach a store pool's socket. Another pod can have a different one at the same path."""
     return bool(access.membership and access.socket_id) and identify_socket(access.directory) == access.socket_id
 
 

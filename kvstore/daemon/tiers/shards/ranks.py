@@ -38,7 +38,7 @@ _DISK_SECONDS = 2.0
 
 
 class Rank:
-    """Where one rank stored its part of the blocks of ``whole``: in the objects of ``folder``, and on ``disk``."""
+    """Where one rank of an earlier release stored its heads of each block: under ``folder`` in the bucket, and on ``disk``."""
 
     def __init__(self, shard: ShardFormat, whole: Layout, plan: Plan | None = None) -> None:
         self.layout = shard.layout
@@ -49,7 +49,7 @@ class Rank:
         self._whole_bytes = whole.block_bytes
 
     def place(self, slots: Bytes, slot_bytes: int, whole: Bytes, num_blocks: int) -> int:
-        """Copy the first ``num_blocks`` of this rank's slots into as many whole blocks, and return that number."""
+        """Copy this rank's heads from its first ``num_blocks`` stored slots into whole blocks, and return that number."""
         plan = self._plan
         blocks = np.arange(num_blocks)
         sources = np.add.outer(blocks * slot_bytes, plan.src_offsets).ravel()
