@@ -63,7 +63,7 @@ def test_new_fields_at_their_defaults_keep_stored_data(disk):
     assert (snapshots.RELEASED / snapshots.FIRST / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
 
 
-def test_new_fields_in_use_separate_stored_data(disk):
+def test_non_default_values_of_new_fields_keep_stored_data_apart(disk):
     layout = NewerLayout(**asdict(LAYOUT), scale_bytes=4)
     fingerprint = NewerFingerprint(**asdict(FINGERPRINT), sparsity="2:4")
     assert block_keys("", fingerprint, 1, [1]) != block_keys("", FINGERPRINT, 1, [1])

@@ -80,7 +80,7 @@ def test_released_shared_pools_are_read(open_store, case, tier, num_tokens):
 
 
 @pytest.mark.parametrize(("name", "counts"), [("mla-tp2", [12, 3]), ("gqa-tp4", [12, 3, 12, 3]), ("hybrid", [12, 9])])
-def test_recorded_pools_are_striped(release, name, counts):
+def test_recorded_pools_are_striped_over_several_disk_directories(release, name, counts):
     indexes = sorted((snapshots.RELEASED / release / "stores" / name).glob("disk/*/index"))
     assert [len(list(read_records(path.read_bytes()[DESCRIPTION_BYTES:]))) for path in indexes] == counts
 

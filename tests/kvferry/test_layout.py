@@ -64,7 +64,7 @@ def test_named_orders_have_the_expected_pool_shapes() -> None:
 
 
 @pytest.mark.parametrize(("total", "ranks"), [(8, 1), (8, 2), (8, 8), (2, 8), (1, 4), (4, 8)])
-def test_ranks_hold_their_heads(total: int, ranks: int) -> None:
+def test_each_rank_holds_its_share_of_the_kv_heads(total: int, ranks: int) -> None:
     base = Layout(layers=1, tensors=2, heads=max(1, total // ranks), head_dim=1, dtype=DType.FLOAT16, block_tokens=1)
     base = replace(base, tp_size=ranks, head_copies=max(1, ranks // total))
     held = [list(replace(base, tp_rank=rank).held_heads) for rank in range(ranks)]
@@ -75,7 +75,7 @@ def test_ranks_hold_their_heads(total: int, ranks: int) -> None:
     assert base.total_heads == total
 
 
-def test_a_rank_holds_its_layers() -> None:
+def test_pipeline_rank_holds_its_share_of_the_layers() -> None:
     layout = Layout(2, 2, 1, 1, DType.FLOAT16, 1, first_layer=3, layers_after=4, windows=(0, 9))
     assert (list(layout.held_layers), layout.total_layers) == ([3, 4], 9)
     assert (layout.window(3), layout.window(4)) == (0, 9)

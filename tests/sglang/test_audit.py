@@ -65,7 +65,7 @@ def test_smallest_damage_to_a_handoff_is_located(moe, kind, place):
 
 
 @pytest.mark.sglang_ci
-def test_another_first_token_is_found(moe):
+def test_audit_detects_a_changed_first_token(moe):
     with moe.servers.planting(when="received", kind="first token"):
         answer = audit(moe.router.url, PAIR, draw("first token", 20))
     assert answer["outcome"] == "wrong"

@@ -27,7 +27,7 @@ def generate(server, tokens, num_tokens=8):
     return body["output_ids"], logprobs, (meta.get("cached_tokens_details") or {}).get("storage", 0)
 
 
-def test_states_of_one_rank_hit_on_two(tmp_path):
+def test_recurrent_states_stored_at_tp1_hit_at_tp2(tmp_path):
     prompt = random.Random(0).choices(range(256), k=NUM_STORED + 3)
     with Servers(tmp_path, tiny_qwen3_5(tmp_path / "qwen3_5")) as servers:
         sidecar = servers.start_sidecar("store", "--pool-bytes=1MiB", "--store-bytes=32MiB")

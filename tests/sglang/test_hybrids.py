@@ -141,7 +141,7 @@ async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
 
 
 @pytest.mark.sglang_ci
-async def test_request_moves_with_its_window(gemma, caplog):
+async def test_request_moves_with_its_sliding_window_kv(gemma, caplog):
     """The router takes the instance for two, which saves starting another."""
     assert await move_stream(gemma, gemma.decode, gemma.decode, caplog)
 

@@ -72,7 +72,7 @@ def test_states_are_handed_off_from_two_pipeline_stages_and_the_audit_locates_a_
         pytest.param(True, {"regex": "(STO[a-m]){20}", "stop": ["STOP"]}, id="starts of a stop string"),
     ],
 )
-async def test_request_moves_with_its_state(qwen, caplog, stream, fields):
+async def test_request_moves_with_its_recurrent_state(qwen, caplog, stream, fields):
     """The router sees the decode instance under two addresses."""
     case = build_case(TEXT, 40, logprobs=1, ignore_eos=True, **ONLY_BYTES, **fields)
     decode = qwen.decode.wait()

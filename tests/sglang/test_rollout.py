@@ -105,7 +105,7 @@ def odd(agents, tmp_path_factory):
 
 
 @pytest.mark.sglang_ci
-async def test_agents_move_with_their_kv_to_an_instance_that_differs_harmlessly(agents):
+async def test_agent_requests_move_with_their_kv_despite_harmless_differences_in_settings(agents):
     async with roll(agents) as rollout:
         expected = [await take_turn(rollout, turn) for turn in range(3)]
         async with holding_turn(rollout, 1) as reading:
@@ -184,7 +184,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("name", REFUSALS)
-def test_target_refuses_another_computation_by_name(agents, odd, name):
+def test_target_refuses_to_resume_with_another_model_or_settings_and_names_the_difference(agents, odd, name):
     case, difference = REFUSALS[name]
     records = send_trail(agents.prefill, agents.decodes[0], case)
     assert send_trail(agents.prefill, odd, case, records[:6]) == difference

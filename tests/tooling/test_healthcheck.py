@@ -50,7 +50,7 @@ def grpc_target() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("kind", ["http_target", "grpc_target"])
-def test_no_proxy_of_the_environment_is_asked(kind: str, request: pytest.FixtureRequest) -> None:
+def test_health_check_ignores_proxy_variables(kind: str, request: pytest.FixtureRequest) -> None:
     proxy = "http://127.0.0.1:1"  # where nobody listens
     done = subprocess.run(
         [sys.executable, "-c", PATIENTLY, request.getfixturevalue(kind)],

@@ -311,7 +311,7 @@ OTHER_MODELS = {
 
 
 @pytest.mark.parametrize("name", OTHER_MODELS)
-async def test_other_models_are_audited(tmp_path, monkeypatch, name):
+async def test_audit_works_on_other_model_architectures(tmp_path, monkeypatch, name):
     if name == "latent":  # The CPU's kernel cannot read a block-major cache.
         monkeypatch.setenv("VLLM_KV_CACHE_LAYOUT", "HND")
     make_model, flags, prefill_flags = OTHER_MODELS[name]

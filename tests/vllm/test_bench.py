@@ -70,6 +70,6 @@ def test_stores_serve_what_the_engine_has_evicted(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-def test_turns_are_split_on_every_api(tmp_path: Path) -> None:
+def test_turn_benchmark_disaggregates_requests_on_every_api(tmp_path: Path) -> None:
     command = PYTHON, "-m", "tests.kvferry.bench.forked_turns", "--vllm-args=--enforce-eager"
     check_turns(command, tmp_path, os.environ | ENVIRONMENT)

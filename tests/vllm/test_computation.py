@@ -149,7 +149,7 @@ async def test_weights_change_while_a_resumed_request_waits(training):
     assert await resuming == "weights"
 
 
-async def test_sleep_keeps_the_name_of_the_weights(pair):
+async def test_weight_identity_survives_sleep_and_wake_up(pair):
     whole = await record(pair.old, LETTERS)
     await pair.new.post("/sleep?level=1")
     await pair.new.post("/wake_up")
@@ -157,7 +157,7 @@ async def test_sleep_keeps_the_name_of_the_weights(pair):
 
 
 @pytest.mark.parametrize("keeps_kv", [True, False])
-async def test_trail_names_the_weights_of_each_step(training, keeps_kv):
+async def test_resume_record_names_the_weights_of_each_step(training, keeps_kv):
     async with generating(training.old, 2):
         recording = asyncio.create_task(record(training.old, build_case(TEXT, 60, **FEW_LETTERS)))
     await training.old.post(f"/pause?mode=keep&clear_cache={not keeps_kv}")

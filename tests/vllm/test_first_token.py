@@ -89,7 +89,7 @@ async def test_any_router_gets_the_prefill_token(fleet):
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_is_that_of_one_engine(fleet, name):
+async def test_stream_equals_that_of_a_single_engine(fleet, name):
     path, body = CASES[name]
     outcome = OTHER_OUTCOMES.get(name, "prefill")
     async with expecting_outcomes(fleet.decode, **({outcome: 1} if outcome else {})):

@@ -142,7 +142,7 @@ async def test_streams_of_agents_resume_after_two_cuts(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_stream_moves_with_its_state(pair):
+async def test_stream_moves_with_its_recurrent_state(pair):
     case = CASES["logprobs"]
     expected = await read_undisturbed(pair.prefill, case)
     async with pair.decode.counts(received=1):

@@ -139,7 +139,7 @@ def test_tied_embeddings_are_not_taken_for_missing_weights(tmp_path: Path) -> No
     assert weights.lm_head.weight is weights.model.embed_tokens.weight
 
 
-def test_head_dim_may_be_left_to_follow_from_the_hidden_size(tiny_directory: Path) -> None:
+def test_missing_head_dim_is_derived_from_the_hidden_size(tiny_directory: Path) -> None:
     edit_config(tiny_directory, head_dim=None)
     assert load_model(tiny_directory, F32, "sdpa", threads=1).head_dim == 16
 

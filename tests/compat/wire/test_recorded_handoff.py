@@ -66,7 +66,7 @@ def build_schema():
     return schema
 
 
-def test_this_version_is_recorded(request):
+def test_current_version_has_recorded_handoff_frames(request):
     path = FOLDER / "unreleased.json"
     record = {"schema": build_schema(), "frames": {name: encode_frames([each]).hex() for name, each in EXAMPLES.items()}}
     if request.config.getoption("--rewrite"):

@@ -25,7 +25,7 @@ LATER_FIELDS = bytes.fromhex("c03e05") + bytes.fromhex("ca3e03") + b"new"
 each_record = pytest.mark.parametrize("path", RECORDS, ids=lambda path: path.stem)
 
 
-def test_this_version_is_recorded(request: pytest.FixtureRequest) -> None:
+def test_current_version_has_recorded_messages(request: pytest.FixtureRequest) -> None:
     path = FOLDER / "unreleased.json"
     if request.config.getoption("--rewrite"):
         messages = {kind.name: {"bytes": kind.example.hex(), "value": plain(kind.read(kind.example))} for kind in KINDS.values()}

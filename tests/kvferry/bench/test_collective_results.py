@@ -19,7 +19,7 @@ def test_only_the_slow_rank_is_named(local_ranks, directions):
     assert {(each.rank, each.direction) for each in rate_ranks(rates) if each.is_slow} == {(1, each) for each in directions}
 
 
-def test_two_ranks_cannot_be_told_apart():
+def test_slow_rank_cannot_be_identified_with_only_two_ranks():
     assert rate_ranks({(0, 1): 1, (1, 0): 50}) == []
 
 

@@ -135,7 +135,7 @@ def test_extra_arguments_reach_every_engine(setup, num_engines, tmp_path, monkey
     assert [spec.module.endswith("_server") for spec in specs if "--enforce-eager" in spec.arguments] == [True] * num_engines
 
 
-async def test_builtin_client_caches_the_same_prompts_on_prefill_first(tmp_path):
+async def test_benchmark_client_first_warms_the_prefill_cache_with_the_same_prompts(tmp_path):
     received = []
 
     async def complete(request):

@@ -54,7 +54,7 @@ def test_recommended_device_path_follows_the_measured_outcomes(results, setting,
     assert why in row.why
 
 
-def test_recommendation_is_spelled_for_each_engine_and_the_chart():
+def test_recommended_setting_is_shown_for_each_engine_and_the_chart():
     vllm, sglang = (recommend(make_outcomes(10, 20, 90, engine=engine)).data["settings"] for engine in Engine)
     helm = {"helm": "--set engine.connector.device_path=nixl", "helm also needs": "nixl.resources; see docs/deploy/kubernetes.md"}
     assert vllm == {"kv_connector_extra_config": '{"device_path": "nixl"}', **helm}

@@ -46,7 +46,7 @@ def test_speed_is_judged_against_the_port_rate(path, rate, added, port_rate, out
 
 
 @pytest.mark.parametrize("is_sampled", [False, True])
-def test_a_prompt_has_a_second_chunk_of_many_tokens(is_sampled):
+def test_verify_chooses_a_prompt_that_extends_well_into_a_second_prefill_chunk(is_sampled):
     engine = pb.EngineDescription(block_tokens=16, chunk_tokens=128, max_tokens=1024)
     assert max(choose_lengths([engine] * 2, is_sampled=is_sampled)) > 128 + 16
 
@@ -73,7 +73,7 @@ def test_report_names_no_host():
     assert "<b>" not in render_html(report)
 
 
-async def test_clean_up_finds_the_batches_behind_a_common_prefix():
+async def test_clean_up_evicts_all_stored_prompts_that_share_a_prefix():
     """A block has one token here, and is named by its prefix. An eviction removes only the batch that it names."""
     batches = [{(1,), (1, 2)}, {(1, 3)}, {(1, 3, 4), (1, 3, 4, 5)}, {(1, 3, 4, 5, 6)}]
 
@@ -304,7 +304,7 @@ def test_failed_clean_up_does_not_put_the_routers_address_into_the_report(router
     assert (status, rows[-1]["check"], "corp" in str(rows)) == (1, "clean-up", False)
 
 
-def test_progress_is_shown_while_a_route_runs(router, tmp_path, monkeypatch, capsys):
+def test_verify_shows_progress_while_it_checks_a_route(router, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("kvferry.cli.verify.command._PROGRESS_SECONDS", 0)
     assert router.verify(tmp_path)[0] == 0
     output = capsys.readouterr().out
@@ -312,7 +312,7 @@ def test_progress_is_shown_while_a_route_runs(router, tmp_path, monkeypatch, cap
 
 
 @pytest.mark.parametrize("num_released", [3, 4])
-def test_audits_go_to_a_current_router_if_one_of_four_is(router, tmp_path, monkeypatch, num_released):
+def test_verify_finds_the_one_upgraded_router_among_four(router, tmp_path, monkeypatch, num_released):
     numbers = cycle(range(4))
 
     async def send(_, method, request):

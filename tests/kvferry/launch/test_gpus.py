@@ -45,7 +45,7 @@ def test_setups_get_the_same_gpus_and_the_defaults_of_vllm(setup):
         assert not any(text in flags["--kv-transfer-config"] for text in ("kv_buffer_device", "tcp"))
 
 
-def test_nothing_changes_without_gpus():
+def test_launch_options_are_unchanged_on_a_host_without_gpus():
     (gpus, flags), _ = bench(VllmSetup.NIXL, [])
     assert (gpus, flags["--dtype"], json.loads(flags["--kv-transfer-config"])["kv_buffer_device"]) == (None, "float32", "cpu")
 

@@ -48,7 +48,7 @@ def test_only_full_blocks_are_shared(read):
     assert (len(first.keys), second.keys) == (2, first.keys[:1])
 
 
-def test_reading_stops_at_the_limit(read):
+def test_trace_reading_stops_at_the_request_limit(read):
     assert len(read(CSV + "malformed", max_requests=2)) == 2
 
 

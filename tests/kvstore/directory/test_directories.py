@@ -112,7 +112,7 @@ async def fresh(kind: str, rigs: Callable[[str], Rig]) -> AsyncIterator[Opened]:
         yield made
 
 
-async def test_an_announced_node_is_listed_whole(fresh: Opened) -> None:
+async def test_announced_node_is_listed_with_all_its_fields(fresh: Opened) -> None:
     assert await fresh.directory.nodes() == ()
     await fresh.directory.announce(B, 60)
     await fresh.directory.announce(node("a", worker=None), 60)

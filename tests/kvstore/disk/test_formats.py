@@ -68,7 +68,7 @@ def test_an_inactive_format_is_read_across_directories_until_it_is_reclaimed(tmp
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["a", "b", "blocks", "index", "index"]
 
 
-def test_each_directory_of_a_striped_tier_is_a_tier_of_its_own(tmp_path: Path) -> None:
+def test_subset_of_a_striped_tiers_directories_can_be_opened_in_any_order(tmp_path: Path) -> None:
     directories = [tmp_path / name for name in "abc"]
     with open_format(directories, "r1", slots=5) as files:
         assert sorted(files.list_allocated()) == list(range(15))

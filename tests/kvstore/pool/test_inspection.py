@@ -25,7 +25,7 @@ def store(pool, tokens, now=0.0):
 
 @settings(max_examples=50)
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from("ab"), st.sampled_from((0, 1, 7))), min_size=1, max_size=32))
-def test_cells_summarize_their_slots(slots):
+def test_block_map_cells_summarize_their_slots(slots):
     def describe(sample):
         states, tenants, values = zip(*sample, strict=True)
         return Columns(states, tenants, values, values)

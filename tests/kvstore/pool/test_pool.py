@@ -216,7 +216,7 @@ def test_freed_adjacent_blocks_merge_and_an_extension_continues_its_run() -> Non
     assert pool.extend(A, 4) == (78, 79, 48, 49)
 
 
-def test_prompts_stay_in_few_runs_however_often_the_pool_turns_over() -> None:
+def test_prompts_stay_mostly_contiguous_however_often_the_pool_turns_over() -> None:
     pool = BlockPool(1024)
     random = Random(1)
     live = list[OwnerId]()

@@ -171,7 +171,7 @@ def test_a_quota_is_a_size_or_a_fraction_of_the_pool() -> None:
 
 
 @pytest.mark.parametrize("name", ["acme", "équipe/a"])
-def test_cache_salts_share_the_quota_of_their_name(name):
+def test_cache_salts_share_the_quota_of_their_tenant(name):
     pool = BlockPool(8, quotas={name: 3})
     prefill(pool, B, "vwxyz")
     for salt in "123":

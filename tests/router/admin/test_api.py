@@ -108,7 +108,7 @@ async def test_actions_cover_a_prefix_with_and_without_lookahead(tmp_path):
         assert await admin.count_cached() == [0, 0]
 
 
-async def test_one_key_addresses_all_ranks(tmp_path, caplog):
+async def test_one_block_key_addresses_a_prefix_on_all_ranks(tmp_path, caplog):
     caplog.set_level(logging.INFO, "kvferry.audit")
     async with admin_api(tmp_path) as admin:
         for name in "ab":

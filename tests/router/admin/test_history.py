@@ -44,7 +44,7 @@ async def test_watching_resumes_at_the_oldest_retained_event(after, expected):
         assert (await anext(events)).sequence == expected
 
 
-async def test_memo_shares_bounds_and_forgets_calls():
+async def test_memoized_calls_are_shared_bounded_and_expire():
     memo = Memo(1)
     numbers = iter(range(9))
 

@@ -53,7 +53,7 @@ async def test_a_single_value_cannot_name_a_combined_namespace(namespace_at_engi
     assert await namespace_at_engines(combined, None) != combined
 
 
-async def test_every_salt_is_charged_to_the_name(namespace_at_engines):
+async def test_every_cache_salt_is_charged_to_its_tenant(namespace_at_engines):
     names = ["acme", "team/a", "team%2Fa", "a@b.c", "two words", "a\nb", "租户", "x" * 87, "a~" + "0" * 40]
     tenants = list(itertools.product(names, (None, "alice", "bob")))
     seen = [await namespace_at_engines(None, salt, kv_namespace=name) for name, salt in tenants]

@@ -28,7 +28,7 @@ def recompute(kv, seeds, level=1.0):
 
 @pytest.mark.parametrize(("shape", "count"), [((24, 2, 8), 20), ((61, 2, 1), 20), ((61, 256, 1), 4), ((80, 256, 8), 1)])
 @pytest.mark.parametrize("rounding", [ROUNDING_FP8, ROUNDING_16_BITS], ids=["predicted", "four times as predicted"])
-def test_healthy_kv_is_right_at_any_size(shape, count, rounding):
+def test_healthy_kv_passes_the_audit_at_any_size(shape, count, rounding):
     for seed in range(0, 5 * count, 5):
         kv = draw_kv(seed, shape)
         references = recompute(kv, (seed + 1, seed + 2))
@@ -85,7 +85,7 @@ def test_state_that_is_off_by_one_token_is_found():
 
 
 @pytest.mark.parametrize(("factor", "outcome"), [(0.5, Outcome.RIGHT), (1.3, Outcome.WRONG)])
-def test_verdict_states_its_sensitivity(factor, outcome):
+def test_audit_verdict_states_the_smallest_fault_that_it_could_detect(factor, outcome):
     references = [split(KV)] * 2
     limits = judge(split(KV), references)
     block, page, scaled = (KV.copy() for _ in range(3))
@@ -102,7 +102,7 @@ def test_one_faulty_recomputation_is_no_finding():
     assert judge(split(KV), [split(faulty), split(KV)]).outcome is Outcome.RIGHT
 
 
-def test_erratic_engine_is_not_tested():
+def test_audit_verdict_is_not_tested_if_an_engines_recomputations_disagree():
     assert "too much noise" in judge(split(compute(KV, 0, 6)), recompute(KV, (1, 2), 6)).reason
     assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
 

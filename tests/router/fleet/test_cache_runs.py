@@ -211,7 +211,7 @@ async def test_blocks_below_an_unknown_parent_are_found_until_they_are_evicted(s
     assert not search(tokens, a=instance).num_inferred
 
 
-async def test_repeated_events_leave_no_blocks_behind():
+async def test_repeated_kv_events_leave_no_stale_blocks_in_the_mirror():
     model = Model(2)
     instance = create_instance()
     instance.cache.num_blocks = 3

@@ -316,7 +316,7 @@ async def test_engine_behind_a_proxy_that_requires_the_key_on_every_route_is_mon
 
 
 @pytest.mark.parametrize("model", ["", "m"])
-async def test_search_does_not_ask_for_a_model_before_any_is_served(fleet, model):
+async def test_prefix_search_says_to_retry_while_no_model_is_served(fleet, model):
     query = pb.LocatePrefixRequest(prefix=pb.PrefixQuery(text="x", model=model))
     with pytest.raises(KvferryError, match="Retry when an instance is ready"):
         await fleet.cluster.router.admin.call("LocatePrefix", query, Principal("test", KeyRole.ADMIN), "local")

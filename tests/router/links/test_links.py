@@ -141,7 +141,7 @@ def test_a_path_fault_outlasts_the_sender_fault_that_hid_it():
     assert list_open(fabric.run(30).tracker) == [("path", "a", "b")]
 
 
-def test_a_slow_fabric_is_one_incident_and_steers_nothing():
+def test_fabric_wide_slowdown_is_one_incident_and_reroutes_no_traffic():
     tracker = plant({(None, None, None): 0.2}, rails=RAILS).tracker
     assert (list_open(tracker), tracker.health, tracker.avoided_rails) == ([("fabric", None, None)], LinkHealth(), {})
 
@@ -225,7 +225,7 @@ def test_a_link_whose_acks_cross_a_faulty_port_is_not_another_incident():
     assert list_open(plant({("a", None, None): 0.1, ("b", "a", None): 0.4}).tracker) == [("sender", "a", None)]
 
 
-def test_a_link_that_was_never_faster_is_eventually_accepted():
+def test_link_that_has_always_been_slow_eventually_stops_being_an_incident():
     probe = Probe("b", "tcp", bytes_per_second=RATE / 4)
     link = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), probe)
     states = []

@@ -56,7 +56,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("engine", "calls", "expected"), CASES.values(), ids=CASES)
-def test_stages_follow_the_critical_path(engine, calls, expected):
+def test_ttft_stages_follow_the_critical_path(engine, calls, expected):
     stages = split(engine, [("lookup", 1, 3, 0), *calls], 100, transfer=(9, 4))
     assert tuple(stages.values()) == (1, 2, 7, *expected)
 
@@ -147,7 +147,7 @@ def test_slow_path_counts_cover_only_the_requested_time_window():
         assert [(each.cause, each.num_requests) for each in series.sample(window, now=1002).slow_paths] == [("media", expected)]
 
 
-def test_engine_counters_start_at_first_sight_and_survive_restarts():
+def test_engine_counters_count_from_their_first_scrape_and_survive_restarts():
     monitor = SimpleNamespace(first_tokens=None)
     reader = SlowPathReader(Metrics(), {"d": monitor})
     assert not reader.take_new()

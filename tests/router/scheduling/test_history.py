@@ -25,7 +25,7 @@ def test_history_keeps_the_last_instances_of_each_prefix():
 
 
 @pytest.mark.parametrize("num_others", range(0, 220, 7))
-def test_histories_keep_between_half_and_all_of_their_limit(num_others):
+def test_routing_history_keeps_between_half_and_all_of_its_entry_limit(num_others):
     instances = RoutingHistory(max_prefixes=100)
     ranks = RankHistory(max_prefixes=100)
     for key in range(num_others + 1):

@@ -199,7 +199,7 @@ def test_local_prefill_is_avoided_if_its_stall_could_break_a_short_responses_tpo
     assert fleet.choose().pair.is_aggregated is is_local
 
 
-def test_observed_tpot_misses_lower_the_accepted_risk():
+def test_observed_tpot_misses_make_local_prefill_more_cautious():
     fleet = Fleet("p d", Joint(0.05)).train()
     running = fleet.place(needs_handoff=True)
     running.prefill_done(fleet.now)

@@ -21,7 +21,7 @@ def _restore_logging(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("engine", ["sglang", pytest.param("vllm", marks=pytest.mark.extended)])
-def test_three_routers_move_only_what_fits(engine):
+def test_three_routers_move_only_as_many_requests_as_the_targets_have_room_for(engine):
     target = Settings(capacity=16_640, num_servers=2)  # For 32 streams of up to 416 tokens, with a quarter to spare.
     plan = Plan(
         seed=0,

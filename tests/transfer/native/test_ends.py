@@ -533,7 +533,7 @@ class TestStreams:
             np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
 
-    def test_stats_add_up(self, make_pair: MakePair) -> None:
+    def test_link_statistics_add_up(self, make_pair: MakePair) -> None:
         pair = make_pair(32 * MIB, streams=2)
         pair.target.open(1)
         offsets, lengths = pages_of(32 * MIB)

@@ -149,7 +149,7 @@ def test_slices_with_different_counts_end_the_link(side: Side, raw: RawInitiator
     assert not any(event.kind == EventKind.ARRIVED for event in side.seen)
 
 
-def test_a_slice_counts_once(side: Side, raw: RawInitiator) -> None:
+def test_duplicate_slice_is_counted_once(side: Side, raw: RawInitiator) -> None:
     for number in (0, 0, 0, 1):
         assert not any(event.kind == EventKind.ARRIVED for event in side.look())
         raw.write(1, [(0, INSIDE[0] + number, 1)], slice=number, slices=2)

@@ -232,7 +232,7 @@ def test_control_messages_keep_their_order_beside_a_large_batch(make_pair: MakeP
     assert notes == list(range(200))
 
 
-def test_64_batches_at_once_all_end(make_pair: MakePair) -> None:
+def test_64_concurrent_batches_all_complete(make_pair: MakePair) -> None:
     pair = make_pair(16 << 20)
     fill(pair.initiator.memory, 1)
     pair.target.open(1)

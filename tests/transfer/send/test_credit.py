@@ -40,7 +40,7 @@ def test_first_batch_of_a_link_may_exceed_the_limit() -> None:
     assert credit.used == 15
 
 
-def test_waiter_is_woken_once() -> None:
+def test_link_waiting_for_send_credit_is_woken_once() -> None:
     credit = Credit(1)
     told = []
 

@@ -138,7 +138,7 @@ def test_removed_sender_sends_nothing_and_delays_no_other() -> None:
     assert shares.first() == "a3"
 
 
-def test_cache_salts_share_the_weight_of_their_name():
+def test_cache_salts_share_the_weight_of_their_tenant():
     queue = FairQueue({"acme": 3.0}, 100)
     served = []
     for namespace in ("other", *(derive_namespace("acme", salt) for salt in "123456789")):

@@ -194,7 +194,7 @@ def test_a_batch_that_was_cancelled_completes_once(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [0], [SIZE])) == [Status.OK]
 
 
-def test_note_arrives_after_completed_batches(ends: Ends) -> None:
+def test_control_message_arrives_after_completed_batches(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [0], [8])) == [Status.OK]
     data = encode(Fail(*WINDOW, error_of(Status.CANCELLED, Where())))
     assert ends.link.note(data)

@@ -56,7 +56,7 @@ def test_six_fragments_of_an_80_layer_model_are_covered_exactly():
     assert plan(offsets, PAGE, 1024).tolist() == [[offset, PAGE] for offset in sorted(offsets)]
 
 
-def test_smallest_gaps_are_merged_first():
+def test_smallest_gaps_between_memory_windows_are_merged_first():
     offsets = np.sort(scatter(GIB, 4, 100))
     gaps = np.sort(np.diff(offsets) - PAGE)
     assert plan(offsets, PAGE, 256)[:, 1].sum() == len(offsets) * PAGE + gaps[:-255].sum()

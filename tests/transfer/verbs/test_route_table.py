@@ -43,7 +43,7 @@ def table():
     return failed
 
 
-def test_nothing_is_tested_before_a_failure():
+def test_no_route_is_tested_before_a_failure():
     assert not survey(RouteTable(), ALIGNED, [1])
 
 

@@ -98,7 +98,7 @@ def test_damage_is_found_in_exactly_the_loaded_tokens(seed):
     assert verdict.first.part.layer in (f"layer {8 + layer}", token - start < 64 and "a layer of attention")
 
 
-def test_every_bit_of_a_row_counts():
+def test_every_bit_of_a_kv_row_affects_its_digest():
     zeros = np.zeros((4, 128, 2, 16), np.uint8)
     flipped = zeros.copy()
     flipped[2, :, 1] = np.packbits(np.eye(128, dtype=bool), axis=1)

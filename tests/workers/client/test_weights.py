@@ -100,7 +100,7 @@ def test_open_weights_stay_intact_after_their_attachment_is_lost(connect):
         assert_equal(weights, make_state(1))
 
 
-async def test_fetchers_relay_and_fall_back(connect, start_sidecar):
+async def test_weight_fetchers_relay_to_each_other_and_fall_back_to_another_source(connect, start_sidecar):
     origin = start_sidecar()
     relay = start_sidecar()
     state = make_state(0)

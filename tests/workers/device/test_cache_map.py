@@ -54,7 +54,7 @@ def copy_between(source, source_blocks, target, target_blocks):
 
 
 @pytest.mark.parametrize("name", CACHES)
-def test_a_plan_between_maps_copies_the_right_pages(name):
+def test_transfer_plan_between_two_caches_copies_the_right_pages(name):
     pages, layout, num_allocations = CACHES[name]()
     zeros = [np.zeros(tuple(each.shape), np.uint8) for each in pages]
     source = map_cache(HostDevice(), pages, layout)
@@ -90,7 +90,7 @@ def test_test_pattern_copied_from_one_cache_verifies_in_another(name):
 
 
 @pytest.mark.parametrize("order", [HND, FUSED, CROSS_LAYER])
-def test_ranks_of_any_shape_agree_on_the_pattern(order):
+def test_ranks_of_any_shape_agree_on_the_test_pattern(order):
     whole = replace(LAYOUT, blocks=1)
     part = replace(whole, order=order, heads=1, tp_size=2, tp_rank=1, layers=2, first_layer=1, block_tokens=8)
     copies = plan(whole, [0, 0], part, [0], PagesReady(1, 2, 0, 8))

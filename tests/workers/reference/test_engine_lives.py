@@ -538,7 +538,7 @@ def test_load_includes_waiting_sequences(llama: Pair, rng: random.Random) -> Non
     assert rig.engine.load() == WorkerLoad(running=0, waiting=0)
 
 
-def test_limits_that_allow_nothing_are_refused() -> None:
+def test_engine_limits_that_would_admit_no_request_are_refused() -> None:
     for chunk_tokens, max_sequences in ((0, 1), (1, 0)):
         with pytest.raises(ConfigError):
             EngineLimits(chunk_tokens=chunk_tokens, max_sequences=max_sequences, context=8)

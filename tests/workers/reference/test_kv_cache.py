@@ -75,7 +75,7 @@ def test_an_unusable_arena_is_refused() -> None:
         KvCache(layout.sized(0), np.zeros(8, np.uint8))
 
 
-def test_the_layout_is_the_models(llama: Pair) -> None:
+def test_kv_layout_matches_the_model(llama: Pair) -> None:
     expected = Layout(layers=3, tensors=2, heads=2, head_dim=16, dtype=DType.FLOAT64, block_tokens=12)
     assert layout_of(llama.paged, 12) == expected
 

@@ -70,7 +70,7 @@ def test_supported_models_give_the_tokens_of_transformers(config: PretrainedConf
     assert found == pytest.approx(dict(enumerate(logprobs.tolist())), abs=1e-5)
 
 
-def test_experts_do_not_matter_to_attention() -> None:
+def test_mixture_of_experts_models_are_accepted() -> None:
     model = loaded(Qwen3MoeConfig(**_SHAPE, moe_intermediate_size=16, num_experts=4, num_experts_per_tok=2))
     model.model.to(torch.float32)  # type: ignore[arg-type]  # torch multiplies groups in float32 at most
     check_supported(model)

@@ -82,7 +82,7 @@ def test_seeds_and_positions_give_different_draws() -> None:
     assert all(0 <= draw < 1 for draw in draws)
 
 
-def test_a_draw_is_the_documented_one() -> None:
+def test_sampled_token_follows_the_documented_algorithm() -> None:
     """Two workers of different versions must agree. The digest is b2sum's: printf of the 16 bytes, ``b2sum -l 64``."""
     digest = "077e0c623370e404"  # seed 7, position 123
     assert uniform(7, 123) == (int.from_bytes(bytes.fromhex(digest), "little") >> 11) / 2**53

@@ -41,7 +41,7 @@ def serve(trail, events, num_passed):
 
 
 @given(st.lists(st.text() | st.just('","id":"resp-1'), min_size=1, max_size=12), st.lists(st.integers(0, 4), max_size=4))
-def test_client_gets_each_event_once_with_the_first_ids(texts, cuts):
+def test_client_gets_each_event_once_with_the_ids_of_the_first_instance(texts, cuts):
     trail = Trail("a")
     received = []
     for instance, cut in enumerate([*cuts, len(texts)]):

@@ -109,7 +109,7 @@ def test_every_rank_gets_its_shards_and_every_source_is_released(ours, theirs, n
     [{"layer": 3}, {"layer": 2}, {"part": 1}, {"first_shard": 1}, {"first_unit": 1}, {"num_units": 0}, {"num_units": 1 << 31}],
     ids=str,
 )
-def test_a_piece_that_the_rank_lacks_is_refused(change):
+def test_request_for_kv_that_the_rank_lacks_is_refused(change):
     source = Rank(Sharding(2, 2, 1, 2, (0, 0, 1)), 0, 8)
     piece = Piece(0, 0, 0, 1, 0, 2, 4)
     assert source.packer.pack([piece], source.tables).num_slots == 1
@@ -117,7 +117,7 @@ def test_a_piece_that_the_rank_lacks_is_refused(change):
         source.packer.pack([replace(piece, **change)], source.tables)
 
 
-def test_pieces_survive_the_wire():
+def test_descriptions_of_packed_kv_survive_serialization():
     [example] = [value for kind in kinds() if isinstance(value := kind.read(kind.example), HandOver)]
     request = replace(example, pieces=(Piece(*range(1, 8)), Piece(*range(7))))
     assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request

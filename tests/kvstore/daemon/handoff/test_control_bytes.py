@@ -59,7 +59,7 @@ class Proxy:
 
 
 @pytest.mark.parametrize("policy", ["shm", "tcp"])
-async def test_megabytes_of_kv_move_and_kilobytes_of_control(tmp_path: FilePath, policy: str) -> None:
+async def test_handoff_of_megabytes_of_kv_needs_only_kilobytes_of_control_traffic(tmp_path: FilePath, policy: str) -> None:
     directory_path = tmp_path / "directory.sock"
     async with directory_server(directory_path) as directory, contextlib.AsyncExitStack() as stack:
         daemons = [

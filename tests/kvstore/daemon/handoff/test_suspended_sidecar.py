@@ -32,7 +32,9 @@ MAX_ROUNDS = 12
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
-async def test_late_writes_change_nothing_that_was_reused(path: Path, tmp_path: FilePath, run_seed: int) -> None:
+async def test_late_writes_of_a_suspended_sidecar_do_not_reach_reused_blocks(
+    path: Path, tmp_path: FilePath, run_seed: int
+) -> None:
     """The source blocks are overwritten during the suspension, and the destination blocks are granted again right after it."""
     seed = run_seed
     rng = random.Random(seed)

@@ -40,7 +40,7 @@ def ranks(attach):
     return first, attach(first.sidecar, "b", 2)
 
 
-def test_blocks_are_cached_with_their_last_part(ranks):
+def test_jointly_written_blocks_are_cached_when_the_last_rank_commits(ranks):
     ranks[0].store(KEYS[:1])
     first = reserve(ranks[1], 1)
     first.commit()

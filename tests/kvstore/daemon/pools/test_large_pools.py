@@ -208,7 +208,7 @@ async def test_pools_follow_their_gpus_and_a_shared_store_is_spread(tmp_path, mo
         ("01", {"tp_size": 2}, "01010101"),  # Two engines share the pool.
     ],
 )
-async def test_each_ranks_part_of_a_shared_store_is_on_its_node(tmp_path, monkeypatch, gpu_nodes, fields, expected):
+async def test_each_ranks_part_of_a_shared_store_is_on_its_numa_node(tmp_path, monkeypatch, gpu_nodes, fields, expected):
     thread = threading.local()
     placed = {}
     monkeypatch.setattr(memory, "list_nodes", lambda: [NumaNode(each, frozenset()) for each in range(2)])

@@ -94,7 +94,7 @@ def test_probes_are_not_counted_and_namespaces_are_bounded() -> None:
     assert [use.namespace for use in world.lookups.uses()] == [str(number) for number in range(36, 100)]
 
 
-def test_cache_salts_are_counted_under_their_name():
+def test_cache_salts_are_counted_under_their_tenant():
     world = World()
     salted = derive_namespace(ACME, "alice")
     world.prefill("r1-1", KEYS[:1])

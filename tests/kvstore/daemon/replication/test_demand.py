@@ -98,7 +98,7 @@ def test_replica_target_prefills_the_same_model_and_has_room() -> None:
 
 
 @pytest.mark.parametrize(("blocks", "taker"), [(3, "empty"), (5, "empty"), (6, None)])
-def test_useful_cached_blocks_do_not_count_as_room(blocks: int, taker: str | None) -> None:
+def test_recently_used_cached_blocks_do_not_count_as_room_for_a_replica(blocks: int, taker: str | None) -> None:
     pools: list[tuple[NodeInfo, PoolCounts]] = [
         (node("cached"), PoolCounts(free=90, owned=0, leased=0, quarantined=0, cached=80)),
         (node("empty"), PoolCounts(free=20, owned=70, leased=0, quarantined=0)),

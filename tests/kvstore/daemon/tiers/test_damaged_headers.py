@@ -31,7 +31,7 @@ def test_the_sidecar_starts_and_keeps_its_blocks(start_sidecar, attach, tmp_path
     assert index.read_bytes() == intact
 
 
-def test_any_bit_is_repaired(tmp_path, run_seed):
+def test_any_single_flipped_bit_in_a_header_is_repaired(tmp_path, run_seed):
     DiskFiles(tmp_path, DESCRIPTION, LAYOUT.block_bytes, 0).close()
     intact = (tmp_path / "index").read_bytes()
     random = Random(run_seed)

@@ -264,7 +264,9 @@ async def test_unresponsive_bucket_is_skipped_for_a_while(
     assert len([record for record in caplog.records if record.levelname == "WARNING"]) == 1
 
 
-async def test_runs_that_arrive_before_the_timeout_are_kept(tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_objects_that_are_downloaded_before_the_timeout_are_kept(
+    tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tier_module, "_READ_SECONDS", 0.3)
     get = Bucket._get
     read = Bucket.read

@@ -137,7 +137,7 @@ async def test_line_break_in_a_header_is_refused(session, value):
     ],
     ids=["interim", "trailer", "close", "until the end", "two responses", "junk"],
 )
-async def test_every_framing_gives_its_own_response(session, reply, num_connections):
+async def test_each_kind_of_http_body_framing_is_read_as_one_response(session, reply, num_connections):
     async with Script(reply, reply) as server:
         assert [await fetch(session, server.url, body=b"") for _ in range(2)] == [(200, b"ok")] * 2
     assert server.num_connections == num_connections
@@ -228,7 +228,7 @@ async def test_idle_connections_are_closed(session, monkeypatch):
     assert server.num_connections == 2
 
 
-async def test_a_burst_shares_one_lookup_and_skips_a_dead_address(session, monkeypatch):
+async def test_burst_of_connections_shares_one_dns_lookup_and_skips_a_dead_address(session, monkeypatch):
     async with Script(*[OK] * 8) as server:
         port = int(server.url.rpartition(":")[2])
         lookups = []

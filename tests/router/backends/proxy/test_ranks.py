@@ -104,7 +104,7 @@ async def test_decode_pressure_takes_the_size_of_unreported_requests_from_the_en
         assert await router.counted('pool_pressure{model="m",role="decode"}') == pytest.approx(0.5, abs=0.01)
 
 
-async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previous_one(monkeypatch):
+async def test_next_turn_goes_to_the_same_dp_rank_before_the_cache_feed_reports_it(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
     cache_log = CacheLog(8)

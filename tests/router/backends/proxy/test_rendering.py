@@ -114,7 +114,7 @@ async def test_media_are_never_rendered(path, item, padding):
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_instance_without_the_plugin_is_not_asked_for_what_it_would_render_wrongly(path):
+async def test_instance_without_the_plugin_does_not_tokenize_requests_that_it_would_get_wrong(path):
     body = Conversation(random.Random(0), 5, 5).build(path)
     with pytest.raises(NotTokenizedError, match="unsupported"):
         await tokenize(Tokenizer(ManualClock()), None, path, body, has_plugin=False)

@@ -77,7 +77,7 @@ async def test_forms_with_transfer_parameters_are_refused_in_any_spelling():
         assert list_bodies(router) == [{"prompt": "x"}]
 
 
-async def test_form_reaches_the_instance_of_its_model():
+async def test_form_request_is_routed_to_an_instance_of_its_model():
     fields = {"model": (None, "audio"), "prompt": (None, 'Say "kv_transfer_params" in München\r\n--')}
     async with vllm_cluster([{}], [{}, {"models": ("audio",)}]) as router:
         response = await router.http.post(FORM, files=fields | {"file": ("a b.wav", bytes(range(256)), "audio/wav")})

@@ -202,7 +202,7 @@ def test_a_group_that_no_direct_path_takes_is_staged_alone(connect):
     assert_slots_returned(sender, receiver)
 
 
-def test_block_counts_are_compared_with_every_stage(connect):
+def test_block_counts_are_checked_against_every_pipeline_stage(connect):
     stages = [make_groups(), make_groups()]
     for groups, missing in zip(stages, (1, 0), strict=True):
         groups[missing] = CacheGroup([replace(each, array=each.array[:0]) for each in groups[missing].arrays])

@@ -160,7 +160,7 @@ def test_chunks_move_before_the_last_is_written(rig):
     assert not target[:, :, 3:].any()
 
 
-def test_layers_from_different_blocks_are_staged(rig):
+def test_handoff_is_staged_if_layers_have_different_block_ids(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver("auto")
     rig.source.send(address, "r", 2)

@@ -91,7 +91,7 @@ def test_value_that_was_replaced_during_a_downgrade_is_kept(join, connect, monke
     assert connect(None, sidecar, **SMALL).get_value("key") == NEW
 
 
-def test_replace_and_delete_reach_a_holder(join, connect):
+def test_replace_and_delete_reach_a_peer_that_holds_the_value(join, connect):
     writer = connect(None, join("a"), **SMALL)
     holder = connect(None, join("b"), **SMALL)
     keys = ["replaced", "deleted"]

@@ -25,7 +25,7 @@ def test_auto_tries_each_path_in_turn_and_reports_every_cause():
     assert chooser.choose("b", 1, 0).path is RDMA
 
 
-def test_a_required_path_refuses():
+def test_required_direct_path_refuses_a_load_instead_of_staging_it():
     assert make_chooser({RDMA: "no NIC"}, is_required=True).choose("a", 1, 0) == (None, None, "rdma: no NIC")
 
 
@@ -52,7 +52,7 @@ def test_backoff_doubles_until_a_load_succeeds():
 
 
 @pytest.mark.parametrize("is_required", [False, True])
-def test_loads_are_staged_at_each_cap(is_required):
+def test_loads_are_staged_once_any_limit_on_direct_transfers_is_reached(is_required):
     chooser = make_chooser({NIXL: ""}, is_required=is_required)
     assert chooser.choose("a", 80, 0).path is NIXL
     chooser.count("a", num_exposed=9, num_held=9)

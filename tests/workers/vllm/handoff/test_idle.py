@@ -16,7 +16,7 @@ def poll(steps, *times):
         steps.note_step(now, is_idle=True, has_requests=True)
 
 
-def test_a_pause_is_a_small_part_of_the_wait_so_far():
+def test_idle_pause_is_a_small_fraction_of_the_time_already_waited():
     steps = IdleSteps()
     pauses = []
     for now in (100, 100.05, 101, 200):

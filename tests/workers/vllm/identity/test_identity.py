@@ -58,7 +58,7 @@ def after(start, *updates, parameters=(), patched=False):
     return history.identity
 
 
-def test_complete_update_erases_history():
+def test_identity_after_a_complete_weight_update_ignores_earlier_updates():
     full = {Q: "1", K: "2", DRAFT: "3"}
     assert after(A, full) == after(B, {Q: "0"}, dict(reversed(full.items()))) == after(unknown("dummy"), full)
     assert after(A, full) != after(A, full | {K: "4"})
@@ -188,7 +188,7 @@ def test_update_that_bypasses_the_loader_is_noticed(worker, writes):
     assert worker.step().salt == (None if writes else "version:v1")
 
 
-def test_update_with_a_load_plan_is_not_identified_by_its_unplanned_tensors(worker):
+def test_weights_loaded_through_a_load_plan_are_not_identified_from_the_other_tensors_alone(worker):
     worker.weight_transfer_engine = SimpleNamespace(_plan=object())
     worker.start_weight_update()
     worker.model.weight.data.add_(1)

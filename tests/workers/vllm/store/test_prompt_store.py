@@ -95,7 +95,7 @@ async def test_engine_restarted_with_another_tp_size_hits_the_same_stored_blocks
     assert (status.info.address.node, status.info.worker.layout.block_bytes) == ("a.store0", whole.block_bytes)
 
 
-async def test_engine_reads_from_a_peer_of_another_size_and_order(cluster):
+async def test_engine_reads_from_a_peer_with_another_tp_size_and_axis_order(cluster):
     await cluster.sidecar("b", store_bytes=STORE_BYTES)
     first = await cluster.start(2, order=BLOCK_MAJOR)
     second = await cluster.start(4, at="b")
@@ -196,7 +196,7 @@ async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_events_follow_the_store(cluster, is_remote):
+async def test_kv_events_reflect_what_the_store_holds(cluster, is_remote):
     engine = await cluster.start(2, has_events=True, is_remote=is_remote)
     prompt = tuple(range(3 * SIZE))
     names = [b"A", b"B", b"C"]
