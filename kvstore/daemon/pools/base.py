@@ -338,7 +338,7 @@ class BasePool:
             raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
 
     def serves(self, store: Store) -> bool:
-        """Return whether the sidecar may allocate in ``store``: it is current, and its worker leaves allocation to it."""
+        """Return whether the sidecar may allocate in ``store``: it is in use by a worker that does not allocate for itself."""
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
     def receive(self, request: Receive) -> Grant:

@@ -169,7 +169,8 @@ class CacheServices:
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
 
     async def _acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
-        self._node.require_allocator(engine=False)  # A worker may still call after another has replaced it.
+        # Check the allocation mode on each call, because a worker's call can arrive after another worker has replaced it.
+        self._node.require_allocator(engine=False)
         await self._prefetcher.make_room(request.keys, request.blocks)
         request = self._avoid_erased(request)
         if request.skip_restore:
@@ -254,7 +255,9 @@ class CacheServices:
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            return held.blocks[:1]  # The value was replaced in the meantime, so the other blocks are not its own.
+            # If the value was replaced during the lease, return only its first block, because the others belong to the old
+            # version.
+            return held.blocks[:1]
         return held.blocks
 
     async def _reserve(self, request: Acquire, _: rpc.Call) -> Acquired:
@@ -398,7 +401,8 @@ class CacheServices:
 
         The caller must seal the blocks right afterwards, without awaiting anything.
         """
-        if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
+        # Validate the keys, because a single malformed one would make the directory reject this node's whole inventory.
+        if set(map(len, request.keys)) - {KEY_BYTES}:
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
         self.members.require(request.owner)

@@ -343,7 +343,8 @@ class ObjectTier:
         started = self._clock.now()
         deadline = started + _READ_SECONDS
         num_restored = 0
-        while names and self._node.serves(store):  # A new generation may own the arena by now.
+        # The pool's memory may have been given to another model or layout in the meantime.
+        while names and self._node.serves(store):
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             read = partial(self._read, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
             names = []
@@ -470,7 +471,8 @@ class ObjectTier:
         blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
         if self._floors is None or not blocks:
             return UNKNOWN_ORIGIN
-        tenant = hash_tenant(max(block.namespace for block in blocks))  # max() skips the blocks that have no namespace yet.
+        # max() picks the blocks' namespace, because blocks that have none yet have the empty string.
+        tenant = hash_tenant(max(block.namespace for block in blocks))
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
         # Rounding must not give live blocks a timestamp before the last erase, which would mark their object as erased.

@@ -1,4 +1,4 @@
-"""Finds a prompt's part of each buffer that SGLang hands off.
+"""Locates a prompt's KV and states in each buffer that SGLang hands off.
 
 Instances of different parallel sizes compare their results, so layers and heads are numbered across ranks.
 """
@@ -106,7 +106,8 @@ class Layers:
         for entry in entries:
             for buffer, described in zip(entry.buffers, describe_arrays(entry, geometry), strict=True):
                 self._add(entry, buffer, described)
-        # Recurrent states are digested in this many equal parts. The number is the same at every TP size, and a multiple of each.
+        # Recurrent states are hashed in this many equal parts. The number is divisible by every possible TP size, so that ranks
+        # of different sizes can be compared.
         self._num_state_heads = math.gcd(*(size for each in self.states if each.dtype for size in each.described.tp_sizes))
 
     def split_state(self, state: StateLayer, items: torch.Tensor) -> tuple[int, torch.Tensor]:
@@ -121,7 +122,8 @@ class Layers:
         num_heads = math.gcd(self._num_state_heads, *sizes) // tp_size
         sections = torch.split(items[0], [size // tp_size for size in sizes], 1)
         heads = [torch.unflatten(each, 1, (num_heads, -1)).transpose(0, 1).flatten(1) for each in sections]
-        joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]  # The large states have one section, and need no copy.
+        # Avoid a copy for a state with a single section, as the large states have.
+        joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]
         return self._tp_rank * num_heads, joined
 
     def _add(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
@@ -130,7 +132,7 @@ class Layers:
         if kind == "swa" and getattr(origin.holders[0], "request_window", None) is not None:
             return  # This sliding window is not audited, because SGLang recomputes it instead of copying it.
         if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
-            return  # MXFP8 scales are read together with their values.
+            return  # MXFP8 scales need no entry of their own, because they are read together with their values.
         if kind == "mamba":
             self._add_recurrent(buffer, described)
         elif kind in _DRAFT_RINGS:
@@ -160,7 +162,7 @@ class Layers:
         self.states.append(StateLayer(group, *self._name(buffer, described, group), described, locate))
 
     def _add_pages(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
-        """Digest pages of an unknown format whole. The last one changes with the next token, like a state."""
+        """Audit a buffer of unknown format by hashing whole pages. Its last page changes with each token, like a state."""
         name = buffer.origin.field
         if not buffer.origin.is_draft:
             self.skipped.add(f"{type(buffer.origin.holders[-1]).__name__}.{name}")

@@ -47,7 +47,7 @@ class Reading:
         self._num_replaced: Download | None = None
 
     def watch_slots(self) -> None:
-        """Notice if the radix cache replaces received pages by a concurrent request's, which it does before they are digested."""
+        """Detect whether the radix cache swaps the received pages for a concurrent request's before the audit has hashed them."""
         self.job.digest(self._compare_slots(self._prompt.slots.clone()))
 
     def digest_metadata(self, fields: Mapping[str, bytes]) -> None:
@@ -61,7 +61,8 @@ class Reading:
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        if not order.wants_digests:  # A router that requests no digests collects only once, so the work must finish now.
+        # A router that requests no digests fetches the results only once, so the audit must finish now.
+        if not order.wants_digests:
             job.finish()
         if job.is_done and self._num_replaced is not None:
             num_cached = max(self.header.num_cached, int(self._num_replaced.wait()[0]))

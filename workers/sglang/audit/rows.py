@@ -88,7 +88,8 @@ def find_format(buffer: Buffer) -> Format | None:
         layout = holder.kv_layout
         addressing = layout.row_addressing(holder.page_size)
         return _view_paged(name, buffer, holder.page_size, addressing, (layout.data_bytes, layout.scale_bytes), _decode_v4)
-    if kind in ("IndexKeyCache", "DeepSeekV4IndexerPool") and not torch.version.hip:  # ROCm shuffles the keys of a page.
+    # The indexer's key format is not supported on ROCm, which shuffles the keys within a page.
+    if kind in ("IndexKeyCache", "DeepSeekV4IndexerPool") and not torch.version.hip:
         pool = getattr(holder, "pool", holder)
         if not pool.use_fp4_indexer and pool.index_head_dim == _INDEX_DIM:
             addressing = _INDEX_DIM, pool.index_page_size * _INDEX_DIM, 4

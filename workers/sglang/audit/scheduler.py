@@ -59,7 +59,7 @@ def install_audit(queue: Any, args: Any) -> None:
 
 
 def audit_move(request: Any, num_tokens: int) -> None:
-    """If a request is audited, digest the KV of its first ``num_tokens`` again, which has just moved to another instance."""
+    """Hash the KV of an audited request's first ``num_tokens`` tokens again, after it has moved to another instance."""
     if audited := _get_audit(request):
         audited.read(request, num_tokens)
 
@@ -238,7 +238,7 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        # The request has moved, and its KV here is now only the source of a copy with another bootstrap room.
+        # The request has moved to another instance, so its KV here now serves only as the source of that move's copy.
         if audited.reading is not None:
             earlier = audited.reading.header
             return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)

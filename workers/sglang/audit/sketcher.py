@@ -27,7 +27,8 @@ from kvferry.workers.sglang.cache.groups import Geometry
 __all__ = ["Prompt", "Sketcher"]
 
 _MIN_BLOCK_TOKENS = 16
-_NUM_REWRITTEN_DRAFT_ROWS = 16  # A drafter with several MTP layers computes its last few rows again.
+# The number of last tokens whose draft KV may change, because a drafter with several MTP layers recomputes them.
+_NUM_REWRITTEN_DRAFT_ROWS = 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ class StateStack(NamedTuple):
 
 
 def stack_states(states: Iterable[StateLayer]) -> list[StateStack]:
-    """Join the layers whose arrays are evenly spaced in one allocation. Their order is kept."""
+    """Group consecutive layers whose state arrays are evenly spaced in one allocation, so that one kernel can copy them."""
     stacks = []
     for _, run in groupby(states, _describe_kind):
         layers = list(run)
@@ -35,7 +35,7 @@ def stack_states(states: Iterable[StateLayer]) -> list[StateStack]:
 
 
 def copy_states(prompt: Prompt, stacks: Iterable[StateStack]) -> list[tuple[StateLayer, torch.Tensor]]:
-    """Return each layer that has items of the prompt, with a copy of those."""
+    """Copy a prompt's states, and return each layer that has any together with its copy."""
     copies: list[tuple[StateLayer, torch.Tensor]] = []
     items = {}
     for stack in stacks:

@@ -50,7 +50,7 @@ class SpanPages:
         return pages.view(torch.uint8)
 
     def sample(self, positions: range, first: int, seed: int) -> torch.Tensor:
-        """Return the IDs of the blocks to sketch. The span's blocks start at the position ``first``."""
+        """Return the IDs of the blocks that are sampled for the audit. This range of blocks starts at the position ``first``."""
         if positions not in self._samples:
             self._samples[positions] = self._upload([self.span.blocks[each - first] for each in choose_blocks(positions, seed)])
         return self._samples[positions]
@@ -98,7 +98,7 @@ class Layer:
         return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
 
     def _describe_parts(self, pages: SpanPages, group: str, tensor: str, parts: Sequence[Part]) -> Rows:
-        """Describe a state's page as one row to digest, in which each head has its shard of all ``parts``."""
+        """Describe how to hash a recurrent state's page head by head. Each head covers its shard of all ``parts``."""
         heads = self._find_heads(parts[0].num_shards)
 
         def read(*_: int) -> torch.Tensor:
@@ -254,7 +254,7 @@ class AttentionLayer(Layer):
         return rows.narrow(0, start % per_block, stop - start)
 
     def _clear_other_tokens(self, page: torch.Tensor, valid: range) -> None:
-        """Zero what other requests and later steps have left in the copy ``[heads, tokens, content]`` of a page."""
+        """Zero the tokens of other requests and later steps in a copied page of shape ``[heads, tokens, content]``."""
         if self._is_cpu:
             page.masked_fill_(~compat.mask_cpu_page(self._module, torch.empty(self._shape, dtype=self._dtype), valid), 0)
         else:

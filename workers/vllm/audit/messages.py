@@ -12,7 +12,7 @@ __all__ = ["RankSketch", "SketchTask"]
 
 class Purpose(Enum):
     ARRIVAL = auto()
-    """Digest KV as it was loaded."""
+    """Hash the KV just as it was loaded, before any step can change it."""
     DIGEST = auto()
     SKETCH = auto()
 

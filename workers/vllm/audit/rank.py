@@ -35,7 +35,7 @@ class _Running:
 
 
 class RankSketcher:
-    """Reads the cache on the engine's thread and stream, so it sees what the step's kernels have written.
+    """Reads one rank's KV for audits. It uses the engine's thread and stream, and so sees what the step's kernels wrote.
 
     Attributes:
         tasks: The unfinished audit tasks, by number.
@@ -78,7 +78,7 @@ class RankSketcher:
             self.sketch()
 
     def sketch(self) -> None:
-        """Do the step's share of the work, after its forward pass. Only an urgent task waits for the device."""
+        """Do this step's share of the audit work, after its forward pass. Only an urgent task waits for the device."""
         if not self._is_due:
             return
         self._is_due = False

@@ -74,7 +74,7 @@ class _Audit:
     seed: int = 0
 
     def copy_prompt(self) -> None:
-        """Update ``tokens`` and ``seed``. A connector may shorten the prompt until its first step."""
+        """Refresh the audit's copy of the prompt and its seed, because a connector may shorten the prompt before it runs."""
         if len(self.tokens) != self.length and compat.has_token_prompt(self.request):
             self.tokens = copy_tokens(self.request, self.length)
             self.seed = derive_seed(self.tokens)

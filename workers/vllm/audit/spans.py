@@ -41,7 +41,7 @@ class RequestBlocks:
     find_cached: Callable[[int, int], int]
 
     def list_arrived(self, *, has_all_groups: bool) -> Iterator[Span]:
-        """Yield the loaded KV that will have changed or gone when the prompt is complete."""
+        """Yield the loaded KV that must be hashed on arrival, because it changes or is freed before the prefill ends."""
         end = self.num_reused
         for number, group in enumerate(self.groups.members):
             if not (has_all_groups or is_stored(group)):
@@ -55,7 +55,7 @@ class RequestBlocks:
             yield from self._locate(Purpose.ARRIVAL, number, range(first, end)[-1 - self.num_drafts :], is_volatile=True)
 
     def list_prompt(self, length: int, *, is_handed_off: bool) -> Iterator[Span]:
-        """Yield what to digest in the step that completes a prompt."""
+        """Yield the ranges of KV to hash in the step that completes a prompt."""
         yield from self.list_storable(0, length)
         for number, group in enumerate(self.groups.members):
             if group.is_state or (group.is_ring and is_handed_off):
@@ -96,7 +96,7 @@ class RequestBlocks:
             yield Span(purpose, number, range(num_tokens - 1, num_tokens), blocks, is_volatile=True)
 
     def _locate(self, purpose: Purpose, number: int, tokens: range, *, is_volatile: bool = False) -> Iterator[Span]:
-        """Yield a span for each run of the tokens that still have blocks."""
+        """Yield each range of the given tokens whose KV blocks the request still has."""
         if not tokens:
             return
         size = self.groups.members[number].block_tokens
