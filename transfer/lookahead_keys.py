@@ -1,4 +1,4 @@
-"""Block keys for engines whose KV depends on later tokens, as with EAGLE. Stored data depends on their derivation. Pure.
+"""Block keys for engines whose KV depends on later tokens, as with EAGLE. Stored data depends on their derivation. Pure (no I/O).
 
 An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. The
 prompt's first ``lookahead`` tokens enter the root of the chain, and the blocks are hashed from there on.

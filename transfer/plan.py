@@ -1,4 +1,4 @@
-"""Plan the copies that move a span of KV between pools with different layouts. Pure module.
+"""Plan the copies that move a span of KV between pools with different layouts. Pure (no I/O).
 
 A *span* is a range of layers and tokens. Its layer indices are model-wide, so it means the same on every rank. A plan covers only
 the layers and heads that both ranks hold and, for a sliding-window layer, only the tokens in the window.

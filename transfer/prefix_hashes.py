@@ -1,4 +1,7 @@
-"""The hashes under which routers know the blocks in an engine's own cache. Engines send them, so they must not change. Pure."""
+"""The hashes under which routers know the blocks in an engine's own cache.
+
+Engines send them, so they must not change. Pure (no I/O).
+"""
 
 from __future__ import annotations
 

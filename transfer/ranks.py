@@ -1,4 +1,4 @@
-"""Select the source ranks from which a target rank receives its KV. Pure module."""
+"""Select the source ranks from which a target rank receives its KV. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Map a range of a sequence's KV to contiguous byte runs in pools with different layouts. Pure module.
+"""Map a range of a sequence's KV to contiguous byte runs in pools with different layouts. Pure (no I/O).
 
 An offset in a pool is linear in layer, tensor, head and the token's position within its block. Only the block itself needs a
 table lookup. The computation exploits this at two levels:

@@ -1,4 +1,4 @@
-"""Finds the disk records that an erase or ``remove_all`` covers. Pure.
+"""Finds the disk records that an erase or ``remove_all`` covers. Pure (no I/O).
 
 A record's ``turn`` is the timestamp of its write or, for a value's first block, of its put.
 """

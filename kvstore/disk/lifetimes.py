@@ -1,4 +1,4 @@
-"""Learns how long the disk should keep each class of blocks after they leave memory. Pure.
+"""Learns how long the disk should keep each class of blocks after they leave memory. Pure (no I/O).
 
 The classes are those of the pool's adaptive policy. Time is counted in uses of the disk's index, not in seconds, so a lifetime
 that was granted in a quiet hour ends sooner in a busy one.

@@ -1,4 +1,4 @@
-"""Decides for how long to skip an object-store operation that fails. Pure."""
+"""Decides for how long to skip an object-store operation that fails. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The object in which a bucket records its erases, for sidecars that meet no peer that knows them. Pure."""
+"""The object in which a bucket records its erases, for sidecars that meet no peer that knows them. Pure (no I/O)."""
 
 from __future__ import annotations
 

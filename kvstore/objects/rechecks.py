@@ -1,4 +1,7 @@
-"""Decides when to check that the objects of a prefix in use still exist, since a lifecycle rule expires them by age. Pure."""
+"""Decides when to check that the objects of a prefix in use still exist, since a lifecycle rule expires them by age.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adapts the number of concurrent uploads to the object store's latency. Pure."""
+"""Adapts the number of concurrent uploads to the object store's latency. Pure (no I/O)."""
 
 from __future__ import annotations
 

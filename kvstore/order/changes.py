@@ -1,4 +1,4 @@
-"""A bounded log of changes to values, with no Python object per entry. Pure.
+"""A bounded log of changes to values, with no Python object per entry. Pure (no I/O).
 
 A change is a row of three words: the two of a head's key, and the stamp below which that value is dead.
 """

@@ -1,4 +1,7 @@
-"""Records erases. A *floor* has a scope and a timestamp, and data stored in that scope before then counts as erased. Pure."""
+"""Records erases.
+
+A *floor* has a scope and a timestamp, and data stored in that scope before then counts as erased. Pure (no I/O).
+"""
 
 from __future__ import annotations
 

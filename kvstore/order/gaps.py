@@ -1,4 +1,4 @@
-"""Records which changes a sidecar may lack, because they have left the logs or were lost in a crash. Pure."""
+"""Records which changes a sidecar may lack, because they have left the logs or were lost in a crash. Pure (no I/O)."""
 
 from __future__ import annotations
 

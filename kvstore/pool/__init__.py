@@ -1,4 +1,4 @@
-"""Allocates the blocks of one arena and keeps its prefix cache. Pure package.
+"""Allocates the blocks of one arena and keeps its prefix cache. Pure (no I/O).
 
 An *owner*, such as a request, *holds* blocks. To *seal* a block is to publish it under its key, after which it is *stored*. A
 stored block without a holder is *cached*, and may be evicted. Read ``allocator.py`` first.

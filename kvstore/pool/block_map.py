@@ -1,4 +1,7 @@
-"""Aggregates the slots of a tier into the cells of a block map. The encoding is that of BlockMap in admin.proto. Pure."""
+"""Aggregates the slots of a tier into the cells of a block map.
+
+The encoding is that of BlockMap in admin.proto. Pure (no I/O).
+"""
 
 from __future__ import annotations
 

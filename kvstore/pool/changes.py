@@ -1,4 +1,4 @@
-"""Reads a pool's changes, and lists its blocks for a reader that is new or has fallen behind the journal. Pure."""
+"""Reads a pool's changes, and lists its blocks for a reader that is new or has fallen behind the journal. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links a block's key to its other identifiers: its keys on the engine's other ranks, and the engine's own hash. Pure.
+"""Links a block's key to its other identifiers: its keys on the engine's other ranks, and the engine's own hash. Pure (no I/O).
 
 Ranks hash the same tokens to different keys, and sidecars never see tokens. But all ranks look up a prompt under one request ID,
 so their key chains can be matched by position. An operator can then address a whole instance with the first rank's key.

@@ -1,4 +1,4 @@
-"""An ordered map of block keys, for state that grows with a pool. Pure.
+"""An ordered map of block keys, for state that grows with a pool. Pure (no I/O).
 
 A dictionary takes over 100 bytes per key, and stops the process for 0.1 s per million keys whenever it is rebuilt. The core's map
 takes 32 bytes plus the value, grows a little with each insertion, and is invisible to the garbage collector.

@@ -1,4 +1,4 @@
-"""The format of the file that keeps a pool's pins across restarts. Pure.
+"""The format of the file that keeps a pool's pins across restarts. Pure (no I/O).
 
 Each line is ``hard`` or ``soft``, the last key of a prefix in hex, and the keys of its tail, separated by spaces. Keys identify
 their model and namespace without revealing them, so a line from another pool matches no block.

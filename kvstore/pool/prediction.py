@@ -1,4 +1,4 @@
-"""Predicts the hit ratio that a pool would have at other sizes. Pure.
+"""Predicts the hit ratio that a pool would have at other sizes. Pure (no I/O).
 
 A fixed fraction of all keys, chosen by hash, passes through a miniature pool of each size, which evicts by the real policy's
 estimates. A prediction is the measured hit ratio plus the difference between two miniatures, so their common error cancels.

@@ -1,4 +1,4 @@
-"""Finds the stored prefix of a chain of keys. Pure.
+"""Finds the stored prefix of a chain of keys. Pure (no I/O).
 
 An agent's prompt has thousands of keys, nearly all of which its last turn had too. The blocks of recently found keys are
 therefore remembered in *segments*, each of which a lookup matches with one comparison.

@@ -1,4 +1,4 @@
-"""The parts of mid-stream failover that all backends share. Pure."""
+"""The parts of mid-stream failover that all backends share. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The request state machine for all backends: it runs attempts until one succeeds or no retry is allowed. Pure.
+"""The request state machine for all backends: it runs attempts until one succeeds or no retry is allowed. Pure (no I/O).
 
 Events come from the current attempt, the clock and the client. :mod:`kvferry.router.request.dispatch` executes the commands::
 

@@ -1,4 +1,4 @@
-"""Events and commands of the request state machine in :mod:`kvferry.router.request.lifecycle`. Pure."""
+"""Events and commands of the request state machine in :mod:`kvferry.router.request.lifecycle`. Pure (no I/O)."""
 
 from __future__ import annotations
 

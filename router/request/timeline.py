@@ -1,4 +1,4 @@
-"""Records when a request passed through each stage, and what the scheduler saw when it routed it. Pure."""
+"""Records when a request passed through each stage, and what the scheduler saw when it routed it. Pure (no I/O)."""
 
 from __future__ import annotations
 

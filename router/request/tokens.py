@@ -1,4 +1,4 @@
-"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass. Pure."""
+"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Splits a request's time to first token into stages that add up to it. Pure.
+"""Splits a request's time to first token into stages that add up to it. Pure (no I/O).
 
 Each moment belongs to the one stage that the first token was waiting for. Work that runs beside the prefill, such as the decode
 instance's tokenizing or the transfer of earlier chunks, therefore counts only for as long as it outlasts the prefill.

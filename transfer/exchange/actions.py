@@ -1,4 +1,4 @@
-"""The requests that a prefill rank serves, with one type per action. Pure.
+"""The requests that a prefill rank serves, with one type per action. Pure (no I/O).
 
 On the wire they are all a :class:`~.messages.Request`, which released sidecars expect. ``call`` identifies one for its answers.
 """

@@ -1,4 +1,4 @@
-"""The prefill sidecar's rules for requests on a direct path, from device to device. Pure."""
+"""The prefill sidecar's rules for requests on a direct path, from device to device. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The decode sidecar's state machine for fills, each of which is a grant and the requests for the KV that goes into it. Pure.
+"""The decode sidecar's state machine for fills, each of which is a grant and the requests for the KV that goes into it.
+
+Pure (no I/O).
 
 A fill succeeds when its grant is complete and every source has confirmed that it read valid pages. It fails only after no peer
 can write its blocks. When a direct path fails, the fill waits for all answers, because cancelling a call would end its offer.

@@ -1,4 +1,7 @@
-"""The rules that differ between the hand-offs of vLLM and of ``Client``, with one policy per :class:`~.messages.Kind`. Pure."""
+"""The rules that differ between the hand-offs of vLLM and of ``Client``, with one policy per :class:`~.messages.Kind`.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of the hand-off engine. They are also the events of its state machines. Pure.
+"""The messages of the hand-off engine. They are also the events of its state machines. Pure (no I/O).
 
 A message is a MessagePack map with an explicit tag. Never reuse a tag or rename a field; receivers ignore unknown fields.
 

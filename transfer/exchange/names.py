@@ -1,4 +1,7 @@
-"""Remembers the names of hand-offs that have ended, or that a decode rank has requested before they were offered. Pure."""
+"""Remembers the names of hand-offs that have ended, or that a decode rank has requested before they were offered.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

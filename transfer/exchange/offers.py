@@ -1,4 +1,4 @@
-"""The prefill side's state machine: matches requests with one rank's offers, and decides what to transfer when. Pure.
+"""The prefill side's state machine: matches requests with one rank's offers, and decides what to transfer when. Pure (no I/O).
 
 A request's grant is filled in token order, by one push for each run of blocks that has become readable. An offer ends when all
 readers are served or one fails, and is released once no push reads it. Whatever depends on its kind is in its policy.

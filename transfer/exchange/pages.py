@@ -1,4 +1,4 @@
-"""Tracks where the blocks of one offer can be read, and when their staging slots can be returned. Pure."""
+"""Tracks where the blocks of one offer can be read, and when their staging slots can be returned. Pure (no I/O)."""
 
 from __future__ import annotations
 

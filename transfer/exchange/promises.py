@@ -1,4 +1,4 @@
-"""Decides how many of an offer's blocks to announce as available to a decode rank that receives by staging. Pure.
+"""Decides how many of an offer's blocks to announce as available to a decode rank that receives by staging. Pure (no I/O).
 
 A reader gives one credit for everything that is promised. A credit is filled in order, and its end is uploaded only once it is
 complete. Blocks that can be read now would thus wait for the kernels of the others, so they are promised first. The others follow

@@ -1,4 +1,4 @@
-"""Checks that a request fits an offer, and locates the requested tokens among the offer's positions. Pure.
+"""Checks that a request fits an offer, and locates the requested tokens among the offer's positions. Pure (no I/O).
 
 A reader lists the cached blocks of all KV cache groups first and the missing ones after them, so that its grants cover one
 token range. A *run* is a [first, end) range.

@@ -1,4 +1,7 @@
-"""The states and commands of :class:`~.offers.OfferTable`, and its events other than :mod:`.actions` and messages. Pure."""
+"""The states and commands of :class:`~.offers.OfferTable`, and its events other than :mod:`.actions` and messages.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

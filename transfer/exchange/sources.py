@@ -1,4 +1,7 @@
-"""Chooses where requested KV is read from: shared memory, the GPU, or staging slots that the rank must fill first. Pure."""
+"""Chooses where requested KV is read from: shared memory, the GPU, or staging slots that the rank must fill first.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

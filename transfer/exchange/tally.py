@@ -1,4 +1,4 @@
-"""Adds up the reports of the transfers that make up a hand-off. Pure."""
+"""Adds up the reports of the transfers that make up a hand-off. Pure (no I/O)."""
 
 from __future__ import annotations
 

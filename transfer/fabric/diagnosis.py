@@ -1,4 +1,4 @@
-"""Classifies counter deltas as congestion, loss or flapping. Pure module.
+"""Classifies counter deltas as congestion, loss or flapping. Pure (no I/O).
 
 The result explains a link that is known to be slow. It does not detect one: a healthy link at line rate is congested too.
 """

@@ -1,4 +1,4 @@
-"""Decides which writes a receiver accepts, and when their blocks may be reused. Pure package.
+"""Decides which writes a receiver accepts, and when their blocks may be reused. Pure (no I/O).
 
 A *grant* lets *writers*, the sending ranks, fill some blocks of a pool. Its *window* is the bytes that they may modify, and has
 *quiesced* once it is closed and no write is in progress. The receiver then *adopts* the blocks of a complete grant.

@@ -1,4 +1,4 @@
-"""Track the pages and checksums that each writer of one grant has delivered. Pure module.
+"""Track the pages and checksums that each writer of one grant has delivered. Pure (no I/O).
 
 A writer supplies the layers and heads that its rank shares with the receiving rank. Writers need not be known in advance: the
 grant is full when their disjoint shards add up to the receiver's.

@@ -1,4 +1,4 @@
-"""States, events, transitions and commands of the grant state machine. Pure module."""
+"""States, events, transitions and commands of the grant state machine. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Select the blocks and byte ranges that both ends of a hand-off checksum. Pure module.
+"""Select the blocks and byte ranges that both ends of a hand-off checksum. Pure (no I/O).
 
 A block's checksum covers the bytes that the writer must transfer, in the order that the target layout stores them within a block.
 Both ends therefore get the same value for the same content, even if their block sizes or axis orders differ.

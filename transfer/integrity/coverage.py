@@ -1,4 +1,4 @@
-"""Track which (layer, token) cells of a hand-off have been seen, and reject duplicates. Pure module."""
+"""Track which (layer, token) cells of a hand-off have been seen, and reject duplicates. Pure (no I/O)."""
 
 from __future__ import annotations
 

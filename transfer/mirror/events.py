@@ -1,4 +1,7 @@
-"""Applies the KV events of vLLM or SGLang to a :class:`BlockTree`. An event is a dictionary, as engines publish it. Pure."""
+"""Applies the KV events of vLLM or SGLang to a :class:`BlockTree`.
+
+An event is a dictionary, as engines publish it. Pure (no I/O).
+"""
 
 from __future__ import annotations
 

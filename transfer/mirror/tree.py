@@ -1,4 +1,4 @@
-"""The blocks of one prefix cache, under both the engine's hashes ("names") and the routers'. Pure.
+"""The blocks of one prefix cache, under both the engine's hashes ("names") and the routers'. Pure (no I/O).
 
 Blocks are kept in segments, which are indexed only by their ends, because engines mostly extend and evict sequences there.
 Finding any other block takes a scan. That happens about once per request, where its prompt leaves an earlier one.

@@ -1,4 +1,4 @@
-"""Validate values in JSON bodies received from a peer. Pure module.
+"""Validate values in JSON bodies received from a peer. Pure (no I/O).
 
 Every function except :func:`dump` raises ValueError or TypeError for invalid input.
 """

@@ -1,4 +1,4 @@
-"""Encode and decode the handshake and control frames of a data connection. Pure module.
+"""Encode and decode the handshake and control frames of a data connection. Pure (no I/O).
 
 A connection is one stream of a link from an initiator to a sidecar. Each frame has a 12-byte header (magic, type, body length)
 and a body. Integers are little-endian. The handshake is::

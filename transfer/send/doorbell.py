@@ -1,4 +1,4 @@
-"""Record format of the doorbell ring, through which a worker reports written pages to its sidecar. Pure module.
+"""Record format of the doorbell ring, through which a worker reports written pages to its sidecar. Pure (no I/O).
 
 ``kvferry.transfer.native.Doorbell`` implements the ring. This module decodes its 32-byte records.
 """

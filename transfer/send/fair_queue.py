@@ -1,4 +1,4 @@
-"""Weighted fair queueing of frames across the namespaces of one traffic class. Pure module.
+"""Weighted fair queueing of frames across the namespaces of one traffic class. Pure (no I/O).
 
 The algorithm is WF2Q+ (J. Bennett and H. Zhang, "Hierarchical Packet Fair Queueing Algorithms", IEEE/ACM Transactions on
 Networking 5(5), 1997). Virtual time counts the bytes served per unit of weight since contention began. A frame's virtual start

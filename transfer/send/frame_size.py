@@ -1,4 +1,4 @@
-"""Size a link's frames by its measured rate. Pure module.
+"""Size a link's frames by its measured rate. Pure (no I/O).
 
 A frame costs each end the same Python time whatever its size, so frames of a fixed duration bound that overhead at any rate. An
 uncontended link ignores this size for hand-offs that announce all their pages at once.

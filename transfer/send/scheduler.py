@@ -1,4 +1,4 @@
-"""Schedule the frames of one link across traffic classes and namespaces. Pure module.
+"""Schedule the frames of one link across traffic classes and namespaces. Pure (no I/O).
 
 Hand-offs have priority over store reads, and both may keep enough frames in flight to saturate the link. When hand-offs fill the
 in-flight limit, store reads still get one frame. Background traffic never has more than one frame in flight.

@@ -1,4 +1,4 @@
-"""The description of a queue pair that peers exchange. Pure."""
+"""The description of a queue pair that peers exchange. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Divides a device's queue pairs among links. Pure."""
+"""Divides a device's queue pairs among links. Pure (no I/O)."""
 
 from __future__ import annotations
 

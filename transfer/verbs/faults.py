@@ -1,4 +1,4 @@
-"""Translates failed work completions and verbs calls into typed errors with a likely cause and a hint. Pure."""
+"""Translates failed work completions and verbs calls into typed errors with a likely cause and a hint. Pure (no I/O)."""
 
 from __future__ import annotations
 

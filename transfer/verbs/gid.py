@@ -1,4 +1,4 @@
-"""Selects the local ports and source GIDs that can reach a peer. Pure."""
+"""Selects the local ports and source GIDs that can reach a peer. Pure (no I/O)."""
 
 from __future__ import annotations
 

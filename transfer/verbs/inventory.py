@@ -1,4 +1,4 @@
-"""Decides which of the host's ports a pool should open, and explains those that it does not use. Pure."""
+"""Decides which of the host's ports a pool should open, and explains those that it does not use. Pure (no I/O)."""
 
 from __future__ import annotations
 

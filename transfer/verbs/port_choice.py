@@ -1,4 +1,4 @@
-"""Balances a link's rails across ports and backs off from ports that fail. Pure."""
+"""Balances a link's rails across ports and backs off from ports that fail. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Selects the ports that a process opens, and ranks them for the two ends of a rail. Pure."""
+"""Selects the ports that a process opens, and ranks them for the two ends of a rail. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The format of published weights: a JSON manifest and the tensors in one byte stream, and the handle that locates it. Pure."""
+"""The format of published weights: a JSON manifest and the tensors in one byte stream, and the handle that locates it.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Describes a client's KV, and derives its layout, fingerprint and block keys. Pure."""
+"""Describes a client's KV, and derives its layout, fingerprint and block keys. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Budgets the device memory that pinned host memory costs. Pure.
+"""Budgets the device memory that pinned host memory costs. Pure (no I/O).
 
 A GPU maps pinned memory in its own page tables. NVIDIA's open kernel modules keep those in device memory, with 8 bytes for each
 page. The driver may map huge pages with fewer entries, but nothing here relies on that.

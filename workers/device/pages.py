@@ -1,4 +1,4 @@
-"""Describes KV pages as rows of opaque bytes, copies between them, and their layout in a staging pool. Pure."""
+"""Describes KV pages as rows of opaque bytes, copies between them, and their layout in a staging pool. Pure (no I/O)."""
 
 from __future__ import annotations
 

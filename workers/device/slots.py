@@ -1,4 +1,4 @@
-"""Leases the slots of a staging pool without deadlock. A slot holds one block. Pure.
+"""Leases the slots of a staging pool without deadlock. A slot holds one block. Pure (no I/O).
 
 A receiver holds slots while it waits for a sender, which may need slots in another pool. Three rules keep such waits acyclic:
 

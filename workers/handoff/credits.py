@@ -1,4 +1,4 @@
-"""Divides the KV that a decode rank loads into *credits*: batches of blocks that it has room to receive. Pure.
+"""Divides the KV that a decode rank loads into *credits*: batches of blocks that it has room to receive. Pure (no I/O).
 
 A credit costs both sidecars the same whatever its size. It therefore covers all promised blocks if their slots are free, and
 otherwise one segment.

@@ -1,4 +1,4 @@
-"""Computes where slices of KV arrays are packed into staging slots, so that sender and receiver agree. Pure.
+"""Computes where slices of KV arrays are packed into staging slots, so that sender and receiver agree. Pure (no I/O).
 
 A packed hand-off serves caches that do not line up block by block. The reader lists *pieces*, each some shards of one part of an
 array's rows, or *units*. To the sidecars it is an ordinary hand-off of slots.

@@ -1,4 +1,4 @@
-"""Decides which prefill ranks a decode rank requests its KV from. Pure.
+"""Decides which prefill ranks a decode rank requests its KV from. Pure (no I/O).
 
 Every decode rank computes the whole assignment, so it can tell each prefill rank how many readers to expect before releasing the
 prompt.

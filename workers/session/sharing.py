@@ -1,4 +1,4 @@
-"""Describes the store pool that the tensor-parallel ranks of one host and pipeline stage share. Pure.
+"""Describes the store pool that the tensor-parallel ranks of one host and pipeline stage share. Pure (no I/O).
 
 Its blocks have the heads of all those ranks, once. If that is every rank, they are the blocks of an engine without tensor
 parallelism, under the same keys, so instances of different sizes share them.

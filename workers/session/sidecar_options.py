@@ -1,4 +1,4 @@
-"""Reads the options of ``kvferry daemon`` from a dictionary, and writes them as flags. Pure."""
+"""Reads the options of ``kvferry daemon`` from a dictionary, and writes them as flags. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The transfers that the scheduler side assigns to the ranks for one engine step. Pure."""
+"""The transfers that the scheduler side assigns to the ranks for one engine step. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the scheduler side knows about each request. Pure."""
+"""What the scheduler side knows about each request. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parses the connector's settings in ``kv_connector_extra_config``. Pure."""
+"""Parses the connector's settings in ``kv_connector_extra_config``. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The position of a rank in its vLLM deployment. Pure."""
+"""The position of a rank in its vLLM deployment. Pure (no I/O)."""
 
 from __future__ import annotations
 

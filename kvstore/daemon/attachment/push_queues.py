@@ -1,4 +1,4 @@
-"""Queues a worker's doorbell records until their hand-offs consume them. Pure.
+"""Queues a worker's doorbell records until their hand-offs consume them. Pure (no I/O).
 
 Every record is validated, and an invalid one fails only its own push. A record can arrive before the RPC that opens its push, so
 records of unknown pushes are buffered briefly before they are counted and dropped.

@@ -1,4 +1,7 @@
-"""Remembers which of a peer's RDMA ports each local port reaches, to tell a dead rail from one that was never wired. Pure."""
+"""Remembers which of a peer's RDMA ports each local port reaches, to tell a dead rail from one that was never wired.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

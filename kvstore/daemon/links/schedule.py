@@ -1,4 +1,4 @@
-"""Merges the probe orders of all routers, so that more routers do not cause more probes. Pure."""
+"""Merges the probe orders of all routers, so that more routers do not cause more probes. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns the RDMA rails' running totals into recent rates, and finds the rails that deserve a probe. Pure.
+"""Turns the RDMA rails' running totals into recent rates, and finds the rails that deserve a probe. Pure (no I/O).
 
 The totals come from the queue pairs, so they cover staged hand-offs, peer reads and the direct path alike.
 """

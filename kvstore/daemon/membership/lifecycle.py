@@ -1,4 +1,4 @@
-"""The state machine that decides whether a node accepts work and when a drain is complete. Pure."""
+"""The state machine that decides whether a node accepts work and when a drain is complete. Pure (no I/O)."""
 
 from __future__ import annotations
 

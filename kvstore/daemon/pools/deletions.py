@@ -1,4 +1,7 @@
-"""Keeps new readers away from blocks that are being deleted, so that overlapping reads cannot delay a deletion for ever. Pure."""
+"""Keeps new readers away from blocks that are being deleted, so that overlapping reads cannot delay a deletion for ever.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

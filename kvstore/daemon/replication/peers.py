@@ -1,4 +1,7 @@
-"""Decides which peers exchange cached blocks, how a remote read is striped, and which prefixes get another replica. Pure."""
+"""Decides which peers exchange cached blocks, how a remote read is striped, and which prefixes get another replica.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

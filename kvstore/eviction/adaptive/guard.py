@@ -1,4 +1,4 @@
-"""Compares the policy's hits with those that LRU would have had, and says when to evict like LRU. Pure.
+"""Compares the policy's hits with those that LRU would have had, and says when to evict like LRU. Pure (no I/O).
 
 The model can be wrong for long: traffic changes, or depends on something that no class shows. LRU would hit a block if fewer
 distinct blocks were released after it than the pool can cache. Those are counted per *epoch* of consecutive visits.

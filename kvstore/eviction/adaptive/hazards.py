@@ -1,4 +1,6 @@
-"""Estimates from recent releases and reuses how many hits per second a cached block is worth, by its class and age. Pure.
+"""Estimates from recent releases and reuses how many hits per second a cached block is worth, by its class and age.
+
+Pure (no I/O).
 
 This is survival analysis. A release that has not been reused yet counts as censored at its current age, so a workload with long
 pauses is not mistaken for one without reuse. Each release has the weight 1, of which a partial reuse takes its fraction.

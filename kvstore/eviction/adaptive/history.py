@@ -1,4 +1,7 @@
-"""Remembers the last use of recent keys, also after their eviction, and derives from it the class of released blocks. Pure."""
+"""Remembers the last use of recent keys, also after their eviction, and derives from it the class of released blocks.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

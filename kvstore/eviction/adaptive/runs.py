@@ -1,4 +1,7 @@
-"""Keeps the adaptive policy's eviction order without the native core. A *run* is blocks that were last used together. Pure."""
+"""Keeps the adaptive policy's eviction order without the native core.
+
+A *run* is blocks that were last used together. Pure (no I/O).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The records of recent visits (uses of consecutive blocks), packed so that they cost the garbage collector nothing. Pure."""
+"""The records of recent visits (uses of consecutive blocks), packed so that they cost the garbage collector nothing.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

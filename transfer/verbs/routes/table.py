@@ -1,4 +1,4 @@
-"""Remembers which routes to a peer sidecar work, and decides which to test next. Pure.
+"""Remembers which routes to a peer sidecar work, and decides which to test next. Pure (no I/O).
 
 A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. Only requested routes are tested
 until a connection has failed or the peer's ports have changed. From then on, every port that lacks a working route, on either

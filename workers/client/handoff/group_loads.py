@@ -1,4 +1,4 @@
-"""Divides the receive of several cache groups into batches, and checks the block counts that its senders report. Pure.
+"""Divides the receive of several cache groups into batches, and checks the block counts that its senders report. Pure (no I/O).
 
 A load proceeds in rounds. Each early round takes the first group's blocks that have been written since, and the last takes all
 that is left. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1. The number of rounds is not

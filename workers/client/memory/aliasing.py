@@ -1,4 +1,4 @@
-"""Finds destination tensors that share memory, and checks that they can hold all the values meant for them. Pure.
+"""Finds destination tensors that share memory, and checks that they can hold all the values meant for them. Pure (no I/O).
 
 Sharing is not an error in itself: a model with tied embeddings can load a checkpoint in which the two are equal.
 """

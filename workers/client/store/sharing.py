@@ -1,4 +1,4 @@
-"""Decides which clients of a sidecar share a store pool, and how each of them describes it. Pure."""
+"""Decides which clients of a sidecar share a store pool, and how each of them describes it. Pure (no I/O)."""
 
 from __future__ import annotations
 

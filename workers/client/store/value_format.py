@@ -1,4 +1,4 @@
-"""Defines the keys and blocks in which values are stored. This format must stay readable. Pure.
+"""Defines the keys and blocks in which values are stored. This format must stay readable. Pure (no I/O).
 
 A value is a header followed by its bytes, cut into a chain of blocks. Only the first block, the *head*, has a key that depends on
 the caller's key alone. The others also depend on a nonce in the header, so blocks of two puts never form one chain, whichever

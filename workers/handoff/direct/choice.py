@@ -1,4 +1,7 @@
-"""Chooses a direct path or staging for each load, from its peers' history, and limits the blocks in direct transfers. Pure."""
+"""Chooses a direct path or staging for each load, from its peers' history, and limits the blocks in direct transfers.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

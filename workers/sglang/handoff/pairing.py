@@ -1,4 +1,4 @@
-"""Decides which ranks of a prefill instance send KV to which ranks of a decode instance. Pure."""
+"""Decides which ranks of a prefill instance send KV to which ranks of a decode instance. Pure (no I/O)."""
 
 from __future__ import annotations
 

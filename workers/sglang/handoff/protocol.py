@@ -1,4 +1,4 @@
-"""What SGLang's prefill and decode ranks exchange besides KV. Pure."""
+"""What SGLang's prefill and decode ranks exchange besides KV. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adds token IDs to a chat stream, in the format of SGLang's completions, so that a router can continue it. Pure."""
+"""Adds token IDs to a chat stream, in the format of SGLang's completions, so that a router can continue it. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracks which weights and adapter compute a request, for the reports that a scheduler sends with its tokens. Pure."""
+"""Tracks which weights and adapter compute a request, for the reports that a scheduler sends with its tokens. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records the results of SGLang's ``generate_request``, and replays the earlier ones of a resumed stream. Pure."""
+"""Records the results of SGLang's ``generate_request``, and replays the earlier ones of a resumed stream. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the prefixes of a prompt at whose end a window or a recurrent state is stored. Pure."""
+"""Finds the prefixes of a prompt at whose end a window or a recurrent state is stored. Pure (no I/O)."""
 
 from __future__ import annotations
 

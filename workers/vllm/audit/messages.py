@@ -1,4 +1,4 @@
-"""What the scheduler and the ranks exchange for an audit. Pure."""
+"""What the scheduler and the ranks exchange for an audit. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chooses the KV that an audit reads: what a request has loaded, and what it can hand off or store. Pure."""
+"""Chooses the KV that an audit reads: what a request has loaded, and what it can hand off or store. Pure (no I/O)."""
 
 from __future__ import annotations
 

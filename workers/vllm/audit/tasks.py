@@ -1,4 +1,4 @@
-"""The scheduler's record of the ranks' tasks: it holds their blocks, and gathers their results. Pure."""
+"""The scheduler's record of the ranks' tasks: it holds their blocks, and gathers their results. Pure (no I/O)."""
 
 from __future__ import annotations
 

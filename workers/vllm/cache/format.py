@@ -1,4 +1,4 @@
-"""Chooses the layout in which a rank presents its KV cache to the sidecar. Pure.
+"""Chooses the layout in which a rank presents its KV cache to the sidecar. Pure (no I/O).
 
 A cache whose layers all hold keys and values, or latents, of one shape gets the layout of its tensor views. Any other cache
 has *opaque pages*: bytes at vLLM's offsets and strides, which are divided only between heads and only where those are contiguous.

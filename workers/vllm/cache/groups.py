@@ -1,4 +1,4 @@
-"""Selects and orders the blocks to transfer for models with several KV cache groups. Pure.
+"""Selects and orders the blocks to transfer for models with several KV cache groups. Pure (no I/O).
 
 vLLM groups layers by attention type. A prompt has separate blocks in each group, and a group with local attention or a recurrent
 state keeps only the last ones. Both engines list the cached blocks of all groups first and the missing ones after them, so the

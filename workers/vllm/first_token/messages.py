@@ -1,4 +1,4 @@
-"""The messages about first tokens that pass between instances, and between a scheduler and its ranks. Pure."""
+"""The messages about first tokens that pass between instances, and between a scheduler and its ranks. Pure (no I/O)."""
 
 from __future__ import annotations
 

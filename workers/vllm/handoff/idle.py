@@ -1,4 +1,4 @@
-"""Decides how an engine waits while it runs empty steps, as it does to poll for KV. Pure."""
+"""Decides how an engine waits while it runs empty steps, as it does to poll for KV. Pure (no I/O)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which hand-offs and store reads may write their blocks while the previous step still runs. Pure.
+"""Decides which hand-offs and store reads may write their blocks while the previous step still runs. Pure (no I/O).
 
 A load must wait for every queued kernel that uses its blocks. With asynchronous scheduling, the queue holds a whole step. But
 vLLM frees a step's blocks only once it has that step's output, so new blocks are unused by the step in flight.

@@ -1,4 +1,6 @@
-"""Reads and writes ``kv_transfer_params``, which the router copies from the prefill response to the decode request. Pure.
+"""Reads and writes ``kv_transfer_params``, which the router copies from the prefill response to the decode request.
+
+Pure (no I/O).
 
 The fields follow NixlConnector's, so routers built for it work unchanged. For concurrent dispatch, a router puts its own
 ``transfer_id`` into both requests. ``may_share`` in both additionally allows split prefill.

@@ -1,4 +1,4 @@
-"""Decides how much of a prefill's cached prefix can be sent before the steps in flight have run. Pure.
+"""Decides how much of a prefill's cached prefix can be sent before the steps in flight have run. Pure (no I/O).
 
 vLLM lists a block as cached as soon as it has scheduled the step that fills it. A prefix can therefore include blocks that
 another request writes in the same step, or in the previous one, which may still be running. Both requests then have the same

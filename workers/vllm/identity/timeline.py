@@ -1,4 +1,4 @@
-"""Names the weights and adapters with which each step of an engine ran. Pure.
+"""Names the weights and adapters with which each step of an engine ran. Pure (no I/O).
 
 vLLM keeps several steps in flight, and may deliver a rank's report with the output of an earlier step. So the ranks tag each
 change with a step number, and the scheduler applies it when it reaches the output of the first step that the change affects.

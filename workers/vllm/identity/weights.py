@@ -1,4 +1,4 @@
-"""Derives each rank's weight identity from its updates, and combines the ranks' identities in the scheduler. Pure.
+"""Derives each rank's weight identity from its updates, and combines the ranks' identities in the scheduler. Pure (no I/O).
 
 Weights change in the workers, and the scheduler learns of that only after the next step. Each step therefore carries the
 :class:`WeightView` with which it was planned. A rank whose weights have changed since then shares none of that step's KV.

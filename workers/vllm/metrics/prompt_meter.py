@@ -1,4 +1,7 @@
-"""Counts where the KV of each prompt came from, and times prefill steps, so that a router can tell what caches save. Pure."""
+"""Counts where the KV of each prompt came from, and times prefill steps, so that a router can tell what caches save.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

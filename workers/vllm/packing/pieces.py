@@ -1,4 +1,4 @@
-"""Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. Pure.
+"""Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. Pure (no I/O).
 
 A page consists of *parts*, each a row of equal shards that tensor parallelism deals out in order.
 

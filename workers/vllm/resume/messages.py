@@ -1,4 +1,7 @@
-"""The messages between the API server's plug-in and the scheduler about which model computes a resumable request. Pure."""
+"""The messages between the API server's plug-in and the scheduler about which model computes a resumable request.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 

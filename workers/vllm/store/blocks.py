@@ -1,4 +1,4 @@
-"""Keeps track of the engine's blocks that are to be written to the store. Pure."""
+"""Keeps track of the engine's blocks that are to be written to the store. Pure (no I/O)."""
 
 from __future__ import annotations
 

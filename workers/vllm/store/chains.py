@@ -1,4 +1,4 @@
-"""Says which of a prompt's blocks the store keeps, in which order and under which keys. Pure.
+"""Says which of a prompt's blocks the store keeps, in which order and under which keys. Pure (no I/O).
 
 A prompt is hashed in *units*, the fewest tokens that end on a block boundary in every KV cache group. The groups with full
 attention form the *chain*, whose every prefix is usable. The other groups need only their window or state at a boundary, its

@@ -1,4 +1,4 @@
-"""Tracks stored blocks for vLLM's KV events, which cache-aware routers consume. Pure.
+"""Tracks stored blocks for vLLM's KV events, which cache-aware routers consume. Pure (no I/O).
 
 The store uses kvferry's block keys, while events use vLLM's block hashes, so each pool's index maps one to the other. The
 scheduler reports a block as stored while every pool has it.

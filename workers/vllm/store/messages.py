@@ -1,4 +1,4 @@
-"""The messages between the store's planner, the client of each pool, and the ranks. Pure.
+"""The messages between the store's planner, the client of each pool, and the ranks. Pure (no I/O).
 
 A pool holds a prompt's blocks in numbered *parts*. ``CHAIN`` has the full-attention blocks, and ``HIT_TAIL`` the window or state
 at which the hit ends. Each window or state that the prompt writes is a further part.

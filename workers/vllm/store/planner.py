@@ -1,4 +1,4 @@
-"""Decides once, for all ranks, which blocks each request reads from the store and writes to it. Pure.
+"""Decides once, for all ranks, which blocks each request reads from the store and writes to it. Pure (no I/O).
 
 While a request runs, each pool holds its stored prefix and room for its other full-attention blocks. A write is sealed, which
 makes it visible to lookups, when every rank has reported it, and a prompt is released only when none of its copies is running.

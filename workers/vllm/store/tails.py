@@ -1,4 +1,4 @@
-"""Chooses the boundaries at which windows and recurrent states are stored, and finds their blocks. Pure.
+"""Chooses the boundaries at which windows and recurrent states are stored, and finds their blocks. Pure (no I/O).
 
 Such a window or state, called a tail, is large, so it is stored only where a later prompt is likely to resume: at the end of a
 prompt, at the end of a response, and where a prompt branches off a stored prefix. The boundary before an end is included if vLLM

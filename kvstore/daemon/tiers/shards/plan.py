@@ -1,4 +1,4 @@
-"""Plans how whole blocks are assembled from the slots in which each tensor-parallel rank stored its heads. Pure."""
+"""Plans how whole blocks are assembled from the slots in which each tensor-parallel rank stored its heads. Pure (no I/O)."""
 
 from __future__ import annotations
 
