@@ -1,1 +1,5 @@
-"""What only the callers of earlier releases need."""
+"""What only the callers of earlier releases need.
+
+Read ``aliases`` first: it keeps old import paths and member names working. ``rpc_link`` runs hand-offs over RPCs beside a sidecar
+that takes no offers, and ``vllm`` and ``router`` have features that are loaded only on demand.
+"""

@@ -1,5 +1,7 @@
 """Link monitoring: the latency and bandwidth matrix, anomaly detection, and steering. See docs/operate/links.md.
 
+Read the modules in this order:
+
 1. ``tracker`` orders the probes: each sidecar's four successors on a hash ring, which all routers compute alike.
 2. ``traffic`` screens KV transfers. A rate counts only time with data in flight, is multiplied by the number of transfers that
    shared its ends, and is compared with the sender's median for that size.
