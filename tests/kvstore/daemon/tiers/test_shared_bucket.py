@@ -142,10 +142,12 @@ async def test_released_sidecar_shares_full_runs_and_leaves_short_ones_alone(tmp
     async with daemon(tmp_path, "old", url, of_sglang, within) as (_, old):
         first_run = await store(old, KEYS[:RUN_BLOCKS])
         await wait_for_objects(1)
-        async with daemon(tmp_path, "new", url, of_sglang) as (_, new):
-            await wait_for_hit(new, first_run)
-            content = np.concatenate((first_run, await store(new, KEYS[RUN_BLOCKS:])), axis=2)
-            await wait_for_objects(3)
+    async with daemon(tmp_path, "new", url, of_sglang) as (_, new):
+        await wait_for_hit(new, first_run)
+        content = np.concatenate((first_run, await store(new, KEYS[RUN_BLOCKS:])), axis=2)
+        await wait_for_objects(3)
+    # A sidecar that has timed this test's instant prefill would find the bucket too slow.
+    async with daemon(tmp_path, "old2", url, of_sglang, within) as (_, old):
         await wait_for_hit(old, content[:, :, : 2 * RUN_BLOCKS * LAYOUT.block_tokens])
     async with daemon(tmp_path, "other", url, of_sglang) as (_, other):
         await wait_for_hit(other, content)
