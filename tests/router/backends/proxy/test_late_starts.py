@@ -17,6 +17,7 @@ import zmq.asyncio
 from aiohttp import web
 
 from kvferry.common.protocol.trails import FEATURES_HEADER
+from kvferry.config import Placement
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.transfer.prefix_hashes import hash_blocks
 from tests.fakes.cluster import eventually, serving
@@ -112,9 +113,9 @@ class Fleet:
         self.engines.append(engine)
         return engine
 
-    async def add_router(self, directory=None):
+    async def add_router(self, directory=None, **options):
         urls = {"prefill": tuple(each.url for each in self.engines), "decode": (self.decode.url,)}
-        router = await self.stack.enter_async_context(serving([], listed_in=directory, **urls))
+        router = await self.stack.enter_async_context(serving([], listed_in=directory, **urls, **options))
         for engine in self.engines:
             if engine.blocks_feed or not engine.feed:
                 await asyncio.wait_for(engine.publisher.recv(), 30)  # The subscription.
@@ -166,7 +167,9 @@ async def test_three_late_routers_compute_only_new_tokens(fleet, path, num_feeds
         engine = await fleet.add_engine(has_feed=index < num_feeds)
         engine.num_uncached = 0
     for _ in range(3):
-        await fleet.add_router()  # They share no directory, so only the engines can tell them.
+        # The routers share no directory, so only the engines can tell them. Unlike real engines, these compute tokens in no time,
+        # from which the default policy could learn that a hit saves nothing.
+        await fleet.add_router(placement=Placement.PREFIX)
     rng = random.Random(0)
     chats = [[] for _ in range(num_chats)]
     for _ in range(6):
