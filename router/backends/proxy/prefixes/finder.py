@@ -141,7 +141,8 @@ class PrefixFinder:
         root = tuple(filter(None, (adapter, salt)))
         turn = self._tokenizer.recall(body, path)
         if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
-            _ = self._cluster.spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))
+            if turn.needs_rendering:
+                _ = self._cluster.spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))
             return estimate, None
         has_plugin = Feature.RENDER in tokenizer.features
         try:

@@ -27,6 +27,7 @@ _MAX_FIRST_TURN_BYTES = 32 << 20
 _MAX_SEEN_PROMPTS = 16384
 # If no cache has confirmed more of its tokens for this long, a conversation is tokenized as a whole again, which ends any error.
 _LIFETIME_SECONDS = 600.0
+_RENEWAL_SECONDS = 60.0
 _MAX_PER_PREFIX = 4
 _CONTEXT_BYTES = 256
 _NUM_CHECKED_TOKENS = 4
@@ -63,6 +64,10 @@ class KnownPrompt:
     @property
     def num_bytes(self) -> int:
         return len(self.prompt.text) + self.tokens.nbytes + 256 * len(self.prompt.prefixes)
+
+    def is_recently_confirmed(self, now: float) -> bool:
+        """Return whether a cache has confirmed the tokens so recently that they need no renewal yet."""
+        return self.num_confirmed > 0 and self.expires - now > _LIFETIME_SECONDS - _RENEWAL_SECONDS
 
 
 class KnownPrompts:

@@ -19,6 +19,8 @@ _MIN_REPEATED_RATIO = 0.98
 _MIN_RIVAL_RATIO = 0.8
 # With more new text, the prompt's length is too uncertain, and its prefill takes far longer than the lookup.
 _MAX_GROWTH = 1.25
+# Rendering a prompt's end costs about the same for one turn as for several, so it is put off until the text has grown this much.
+_MAX_UNRENDERED_GROWTH = 1.05
 # Behind a longer queue, reading the prefix from a store into another instance may be faster.
 _MAX_QUEUE_SECONDS = 0.5
 
@@ -29,21 +31,25 @@ class NextTurn(NamedTuple):
     Attributes:
         num_earlier: The estimated length of the previous turn's prompt, which ended before the model's last reply.
         num_tokens: Its own estimated length.
+        needs_rendering: Whether to tokenize it in the background, because the known tokens will not do for many more turns.
     """
 
     known: Tokens
     num_earlier: int
     num_tokens: int
+    needs_rendering: bool
 
 
-def describe_turn(base: KnownPrompt, text: bytes, num_common: int) -> NextTurn | None:
+def describe_turn(base: KnownPrompt, text: bytes, num_common: int, now: float) -> NextTurn | None:
     """Return the turn whose ``text`` shares ``num_common`` bytes with ``base``, or None unless it only adds a little to that."""
     size = len(base.prompt.text)
     if num_common < _MIN_REPEATED_RATIO * size or not size < len(text) <= _MAX_GROWTH * size:
         return None
     reply = find_last_reply(text, len(text)) if text.startswith(b"[") else -1
     tokens_per_byte = len(base.tokens) / size
-    return NextTurn(base.tokens, int(max(reply, num_common) * tokens_per_byte), round(len(text) * tokens_per_byte))
+    num_earlier = int(max(reply, num_common) * tokens_per_byte)
+    needs_rendering = len(text) > _MAX_UNRENDERED_GROWTH * size or not base.is_recently_confirmed(now)
+    return NextTurn(base.tokens, num_earlier, round(len(text) * tokens_per_byte), needs_rendering)
 
 
 def estimate_hits(

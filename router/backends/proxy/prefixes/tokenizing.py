@@ -91,7 +91,7 @@ class Tokenizer:
         if found is None:
             return None
         base, num_common = found
-        return describe_turn(base, prompt.text, num_common)
+        return describe_turn(base, prompt.text, num_common, self._clock.now())
 
     def confirm(self, tokens: Tokens, num_cached: int) -> None:
         """Record that an engine has cached the first ``num_cached`` of the tokens that :meth:`tokenize` returned."""

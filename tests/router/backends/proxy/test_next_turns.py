@@ -19,7 +19,7 @@ def write_chat(*sizes):
 
 BASE = KnownPrompt(Prompt(b"", write_chat(400_000)), np.zeros(100_000, np.uint32), 0)
 # Another router has served the turn in between.
-TURN = describe_turn(BASE, write_chat(400_000, 1000, 7000, 1000, 3000), len(BASE.prompt.text) - 1)
+TURN = describe_turn(BASE, write_chat(400_000, 1000, 7000, 1000, 3000), len(BASE.prompt.text) - 1, 0)
 
 
 @pytest.fixture
@@ -49,5 +49,17 @@ def test_cache_lookup_runs_if_the_conversations_instance_is_busy_or_down(records
 
 
 def test_edited_or_much_longer_prompt_is_no_next_turn():
-    assert describe_turn(BASE, write_chat(400_000, 10, 10), 300_000) is None
-    assert describe_turn(BASE, write_chat(400_000, 10, 200_000), 400_000) is None
+    assert describe_turn(BASE, write_chat(400_000, 10, 10), 300_000, 0) is None
+    assert describe_turn(BASE, write_chat(400_000, 10, 200_000), 400_000, 0) is None
+
+
+@pytest.mark.parametrize(
+    ("num_new_bytes", "num_confirmed", "age", "needs_rendering"),
+    [(8000, 99_000, 30, False), (24_000, 99_000, 30, True), (8000, 0, 30, True), (8000, 99_000, 90, True)],
+)
+def test_turn_is_rendered_only_if_the_known_tokens_are_far_behind_unconfirmed_or_old(
+    num_new_bytes, num_confirmed, age, needs_rendering
+):
+    base = KnownPrompt(BASE.prompt, BASE.tokens, expires=600, num_confirmed=num_confirmed)
+    turn = describe_turn(base, write_chat(400_000, 10, num_new_bytes), len(BASE.prompt.text) - 1, now=age)
+    assert turn.needs_rendering is needs_rendering
