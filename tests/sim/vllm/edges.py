@@ -146,7 +146,8 @@ def replace_edges(world):
         (connector.KvferryConnector, "open_device", lambda self, _: self._vllm_config.simulated_engine.device),
         # Prompts are short here, so the parts that later turns reuse are too.
         (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
-        (store_scheduler, "_MIN_LONG_TOKENS", 64),
+        (store_scheduler, "_MIN_LONG_TOKENS", (16, 64)[world.plan.seed % 2]),
+        (store_scheduler, "_BREAK_EVEN_TOKENS", (256, 256, 8)[world.plan.seed % 3]),
         (metadata, "_CHUNK_BYTES", 64),
         (chains, "_CHUNK_KEYS", 4),
         (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),

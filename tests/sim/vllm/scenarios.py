@@ -145,6 +145,32 @@ async def stop_string_ends_a_response(world, send, engine):
     _require(engine.first_starts["second"], 128, "the hit")
 
 
+async def _serve_turn_beside_a_stalled_store(world, send, engine):
+    """Serve a turn whose prefix vLLM has cached, and check that it is stored although it ends before its lookup."""
+    await send(engine, "first", Job(_PROMPT[:130], 1)).done
+    await world.settle()
+    sidecar = world.sidecars[engine.spec.name].process
+    sidecar.stop()
+    turn = send(engine, "second", Job(_PROMPT, 1))
+    await asyncio.sleep(0.2)
+    _require(turn.done.done(), True, "the end of the turn")
+    sidecar.go_on()
+    await world.settle()
+    _require(await engine.call(engine.core.reset_prefix_cache), True, "the reset")
+    await send(engine, "third", Job(_PROMPT, 1)).done
+    _require(engine.first_starts["third"], 192, "the hit")
+
+
+@_scenario(replace(_ENGINE, config=Config(block=32)))
+async def cached_turn_overtakes_its_lookup(world, send, engine):
+    await _serve_turn_beside_a_stalled_store(world, send, engine)
+
+
+@_scenario(replace(_ENGINE, config=Config("mamba", block=64)))
+async def cached_turn_with_a_state_overtakes_its_lookup(world, send, engine):
+    await _serve_turn_beside_a_stalled_store(world, send, engine)
+
+
 @_scenario(replace(_ENGINE, config=Config("kimi", tp=2, dcp=2)))
 async def state_is_stored_under_context_parallelism(world, send, engine):
     await _store(world, send, engine, Job(_PROMPT[:59], 1))

@@ -173,7 +173,9 @@ class StorePlanner:
     def lacks_chain(self, request: RequestId) -> bool:
         """Return whether some of a request's full-attention blocks still have to be written to the store."""
         prompt = self._requests.get(request)
-        return prompt is not None and prompt.hit is not None and prompt.num_written < self._count_chain(prompt)
+        if prompt is None or prompt.hit is None or CHAIN in prompt.waiting:
+            return False
+        return prompt.num_written < self._count_chain(prompt)
 
     def read(self, request: RequestId, num_cached: int, num_tokens: int, tables: Tables) -> None:
         """Plan the read of a request's tokens from ``num_cached`` to ``num_tokens``. If the hit is gone, the read will fail."""
@@ -201,6 +203,13 @@ class StorePlanner:
         self._blocks.hold(blocks)
         self._write(prompt, CHAIN, prompt.num_written, blocks)
         prompt.num_written += len(blocks)
+
+    def defer_chain(self, request: RequestId, tables: Tables) -> None:
+        """Write a prompt's full-attention blocks when its pending lookup ends. They are complete after this step."""
+        prompt = self._requests[request]
+        if CHAIN not in prompt.waiting:
+            ids = self._chains.list_chain_ids(tables, 0, self.count_units(request))
+            prompt.waiting[CHAIN] = self._blocks.note(self._blocks.get_all(ids))
 
     def write_tail(self, request: RequestId, boundaries: Sequence[int], blocks: Iterable[KVCacheBlock]) -> None:
         """Store the windows and states at ``boundaries`` once the pools have room.
@@ -255,7 +264,10 @@ class StorePlanner:
         for prompt, part in ready:
             if (noted := prompt.waiting.pop(part, None)) is not None:
                 first = min(answer.num_cached for answer in prompt.answers[part].values())
-                self._write(prompt, part, first, self._blocks.claim(noted, first))
+                blocks = self._blocks.claim(noted, first)
+                self._write(prompt, part, first, blocks)
+                if part == CHAIN:
+                    prompt.num_written = first + len(blocks)
                 self._settle(prompt)
         copies = (tuple(self._reads), tuple(self._writes))
         self._reads = []

@@ -37,6 +37,10 @@ _WAIT_SECONDS = 0.005
 _MIN_LONG_TOKENS = 8192
 _WAIT_SECONDS_PER_TOKEN = 1e-7
 _MAX_WAIT_SECONDS = 0.025
+# If vLLM has cached a long prefix, a lookup can save only the remaining tokens. The request waits for about as long as a large
+# model takes to compute them, less the few that it computes in the time of a lookup and a load.
+_COMPUTE_SECONDS_PER_TOKEN = 2e-4
+_BREAK_EVEN_TOKENS = 256
 _STOP_SECONDS = 2.0
 
 
@@ -81,6 +85,8 @@ class StoreScheduler:
         self._loop: asyncio.AbstractEventLoop
         # This has each request's number of tokens in vLLM's cache when its store hit was reported.
         self._offered: dict[RequestId, int] = {}
+        # This has the time at which vLLM first tried to schedule each request whose wait for its lookup is limited.
+        self._waiting_since: dict[RequestId, float] = {}
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
         self._lookups = count(1)
         self._wait_seconds = self._max_wait_seconds = _WAIT_SECONDS if may_wait else 0.0
@@ -173,13 +179,15 @@ class StoreScheduler:
             self._send_orders()
 
     def count_stored(self, request: Request, num_cached: int) -> int | None:
-        """Return the number of stored tokens after the first ``num_cached``, or None while the lookup is pending."""
+        """Return the number of stored tokens after the first ``num_cached``, or None to wait for the lookup."""
         name = RequestId(request.request_id)
         self.follow_prompt(request)
-        while (hit := self._planner.get_hit(name)) is None and self._collect(may_wait=True):
+        should_wait = self._should_wait(request, num_cached)
+        while (hit := self._planner.get_hit(name)) is None and self._collect(may_wait=should_wait):
             pass
-        if hit is None:
+        if hit is None and should_wait:
             return None
+        hit = hit or 0
         self._tails.request_states(name, request, max(num_cached, hit * self.chains.unit_tokens))
         self._offered[name] = num_cached
         return max(0, hit * self.chains.unit_tokens - num_cached)
@@ -212,6 +220,7 @@ class StoreScheduler:
                 self._tails.store_response(find.request, request, boundary, tables)
         self._tails.forget(name)
         self._offered.pop(name, None)
+        self._waiting_since.pop(name, None)
         self._planner.finish(name)
         self._send_orders()
 
@@ -225,6 +234,8 @@ class StoreScheduler:
                 if planner.lacks_chain(name):
                     tables = step.kv_connector_block_state.get_block_ids(name)
                     planner.write_chain(name, requests[name].num_computed_tokens + num_tokens, tables)
+                elif planner.get_hit(name) is None and _ends_prompt(requests[name], num_tokens):
+                    planner.defer_chain(name, step.kv_connector_block_state.get_block_ids(name))
             self._tails.follow(step, requests)
             self._send_orders()
         self._collect(may_wait=not requests and (planner.awaits_room or (self._has_events and not planner.is_busy)))
@@ -275,6 +286,19 @@ class StoreScheduler:
         retention = read_retention_seconds(request)
         return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
 
+    def _should_wait(self, request: Request, num_cached: int) -> bool:
+        """Return whether a pending lookup can still save time for a request of which vLLM has ``num_cached`` tokens.
+
+        A lookup can take seconds, because the pool restores the whole prefix from slower tiers, even the part that vLLM has.
+        """
+        # Without full attention, blocks would leave their window before the pool has room for them.
+        if num_cached < _MIN_LONG_TOKENS or not self.chains.has_full_attention:
+            return True
+        now = time.monotonic()
+        since = self._waiting_since.setdefault(RequestId(request.request_id), now)
+        num_missing: int = request.num_prompt_tokens - num_cached
+        return now - since < (num_missing - _BREAK_EVEN_TOKENS) * _COMPUTE_SECONDS_PER_TOKEN
+
     def _hurry_lookup(self, num_tokens: int) -> None:
         """Have the sidecar look a long prompt up while vLLM searches its own cache, and let the next step wait longer for it."""
         seconds = min(num_tokens * _WAIT_SECONDS_PER_TOKEN, _MAX_WAIT_SECONDS - self._wait_limit)
@@ -302,6 +326,11 @@ class StoreScheduler:
                 self._indexes.submit(self._local, orders)
             if self._relays:
                 self._relayed += orders
+
+
+def _ends_prompt(request: Request, num_scheduled: int) -> bool:
+    """Return whether a step that computes ``num_scheduled`` of a request's tokens includes its prompt's last token."""
+    return bool(request.num_computed_tokens < request.num_prompt_tokens <= request.num_computed_tokens + num_scheduled)
 
 
 def _is_reachable(access: StoreAccess) -> bool:

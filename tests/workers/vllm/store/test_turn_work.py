@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from dataclasses import replace
 from hashlib import blake2b
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -79,6 +80,20 @@ async def test_long_lookup_is_sent_before_vllm_goes_on(conversation, monkeypatch
     engine.scheduler.add_request(request, "")
     assert work["call"] == 1
     assert await asyncio.to_thread(engine.scheduler.count_stored, request, 0) == NUM_OLD * SIZE
+
+
+async def test_cached_turn_waits_for_its_lookup_only_as_long_as_its_new_tokens_take(conversation, monkeypatch):
+    _, engine = conversation
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(scheduler, "time", clock)
+    request = make_request(range(100_000), block_hashes=HASHES)
+    engine.scheduler.add_request(request, "")
+    # The sidecar cannot respond, because it runs on this event loop.
+    assert engine.scheduler.count_stored(request, 99_800) == 0
+    assert engine.scheduler.count_stored(request, 98_000) is None
+    clock.monotonic = lambda: 0.4
+    assert engine.scheduler.count_stored(request, 98_000) == 0
+    assert engine.scheduler.count_stored(request, 50_000) is None
 
 
 def test_digest_of_the_next_turn_hashes_only_its_end_and_equals_that_of_releases(monkeypatch):
