@@ -72,7 +72,12 @@ class _Vllm:
 
     def __init__(self, random):
         self._random = random
-        kinds = [Group(1, window=random.randint(2, 20)), Group(1, window=3), Group(1, window=2, is_state=True)]
+        kinds = [
+            Group(1, window=random.randint(2, 20)),
+            Group(1, window=3),
+            Group(1, chunk=16),
+            Group(1, window=2, is_state=True),
+        ]
         groups = [Group(1)] * random.randint(1, 2) + random.choices(kinds, k=random.randint(1, 4))
         self._chains = Chains(Groups.of(groups))
 
