@@ -36,7 +36,7 @@ from tests.sglang.state_pools import (
     make_mha,
     make_typed_states,
 )
-from tests.sglang.state_sketches import check_formats, check_sketches, check_stacks, check_unknown_format
+from tests.sglang.state_sketches import check_formats, check_reused_copies, check_sketches, check_stacks, check_unknown_format
 
 REPLICATED = {"qsa_pending", "qsa_compressed", "minimax_index_k", "draft_ring", "corrector_ring", "request_row"}
 
@@ -279,6 +279,7 @@ def main(sidecars):
     check_formats(Rank)
     check_unknown_format(Rank)
     check_stacks()
+    check_reused_copies()
     check_stages()
     check_window_stages()
     check_dtypes()

@@ -19,7 +19,7 @@ from kvferry.workers.audit.jobs import Job
 from kvferry.workers.sglang.audit import layers
 from kvferry.workers.sglang.audit.rows import view_rows
 from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
-from kvferry.workers.sglang.audit.states import copy_states, stack_states
+from kvferry.workers.sglang.audit.states import StateStack, copy_states, stack_states
 from tests.sglang import state_pools
 
 WINDOW = 20
@@ -178,6 +178,20 @@ def check_formats(build_rank):
         scales.view(torch.uint8).copy_(torch.randint(120, 130, scales.shape, generator=torch.manual_seed(0)))
         ours = pool._read_sf_interleaved(scales, slot) if pool.mxfp8_sf_interleaved else scales[165][None]
         require(find(pool, "kv"), values[:128].float() * ours[0, -1].float().repeat_interleave(32))
+
+
+def check_reused_copies():
+    """The memory of a state's copy is reused, but only after its last view is freed."""
+    states = torch.arange(24, dtype=torch.bfloat16).view(2, 3, 4)
+    stack = StateStack((), states)
+    first_layer = stack.copy(torch.tensor([0]))[0]
+    second = stack.copy(torch.tensor([1]))
+    assert torch.equal(first_layer, states[0, :1])
+    address = first_layer.data_ptr()
+    del first_layer
+    assert stack.copy(torch.tensor([2])).data_ptr() == address
+    assert torch.equal(stack.copy(torch.tensor([1, 2])), states[:, 1:])
+    assert torch.equal(second, states[:, 1:2])
 
 
 def check_stacks():

@@ -2,20 +2,43 @@
 
 from __future__ import annotations
 
+import math
+import weakref
+from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from typing import NamedTuple
 
 import torch
 
+from kvferry.workers.device.pages import Bytes
 from kvferry.workers.sglang.audit.layers import Prompt, StateLayer
 
 
-class StateStack(NamedTuple):
+class StateStack:
     """Consecutive layers, and one view ``[layers, items, ...]`` of their arrays."""
 
-    layers: Sequence[StateLayer]
-    array: torch.Tensor
+    def __init__(self, layers: Sequence[StateLayer], array: torch.Tensor) -> None:
+        self.layers = layers
+        self.array = array
+        self._spare: deque[Bytes] = deque(maxlen=1)
+
+    def copy(self, items: torch.Tensor) -> torch.Tensor:
+        """Return a copy of some items of all layers.
+
+        On a CPU, this reuses the memory of a copy that has been freed, as torch itself does on a GPU. The page faults of new
+        memory would take twice as long as the copy.
+        """
+        if self.array.device.type != "cpu":
+            return self.array.index_select(1, items)
+        shape = (len(self.array), len(items), *self.array.shape[2:])
+        nbytes = math.prod(shape) * self.array.element_size()
+        memory = self._spare.pop() if self._spare else None
+        if memory is None or len(memory) < nbytes:
+            memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu").numpy()
+        lent = memory[:nbytes]  # Torch keeps this view alive for as long as any tensor uses its memory.
+        weakref.finalize(lent, self._spare.append, memory)
+        target = torch.from_numpy(lent).view(self.array.dtype).view(shape)
+        return torch.index_select(self.array, 1, items, out=target)
 
 
 def stack_states(states: Iterable[StateLayer]) -> list[StateStack]:
@@ -43,7 +66,7 @@ def copy_states(prompt: Prompt, stacks: Iterable[StateStack]) -> list[tuple[Stat
         if locate not in items:
             items[locate] = locate(prompt)
         if len(items[locate]):
-            copies += zip(stack.layers, stack.array.index_select(1, items[locate]), strict=True)
+            copies += zip(stack.layers, stack.copy(items[locate]), strict=True)
     return copies
 
 
