@@ -234,7 +234,8 @@ def _find_serving(auditor: Auditor, model: str) -> ProxyBackend[Any]:
 
 
 def _fill_response(response: pb.AuditPromptResponse, audit: Audit) -> None:
-    response.outcome, response.reason = audit.verdict.outcome, redact(str(audit.finding or audit.verdict.reason))
+    response.outcome = audit.verdict.outcome
+    response.reason = redact(str(audit.finding or audit.verdict.reason))
     response.max_error = min(audit.verdict.max_error, sys.float_info.max)
     for each in audit.served:
         counts = {"num_cached_tokens": each.sketch.num_cached, "num_loaded_tokens": each.sketch.num_loaded}

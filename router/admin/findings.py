@@ -112,7 +112,8 @@ class Findings:
             while block < end < previous_end:
                 await self._fleet.call(pool, api.EVICT_PROMPT, located.keys[end - 1].hex())
                 left = await self._fleet.call(pool, api.LOCATE_BLOCKS, LocateBlocks(located.keys))
-                end, previous_end = left.num_cached, end
+                previous_end = end
+                end = left.num_cached
             # Windows and other state can outlive their main KV, and a batch can outlive the one before it.
             requests = [EvictPrompt(object_keys=located.keys, first_block=block)] if pool.has_objects else []
             requests.append(EvictPrompt(keys=located.keys[block:]))

@@ -137,7 +137,8 @@ def _describe_links(registry: Registry, members: Sequence[Member]) -> list[pb.Li
             link = links[status.pair.prefill.label, status.pair.decode.label]
             link.path = link.path or (status.report.path.value if status.report else "")
             if status.state.value != "ready":
-                link.state, link.cause = status.state.value, redact(str(status.error or ""))
+                link.state = status.state.value
+                link.cause = redact(str(status.error or ""))
     for each in registry.incompatible():
         links[each.prefill.label, each.decode.label] = pb.Link(state="incompatible", cause=each.error.why)
     for ends, link in links.items():

@@ -146,7 +146,8 @@ class LinkTracker:
         return [(each, self._start_poll(each, follow_ups.get(each.name, ()), now)) for each in dict.fromkeys(chosen)]
 
     def record(self, sidecar: PolledSidecar, result: LinkReport | KvferryError, now: float) -> None:
-        sidecar.is_polling, sidecar.is_supported = False, not isinstance(result, ProtocolError)
+        sidecar.is_polling = False
+        sidecar.is_supported = not isinstance(result, ProtocolError)
         if isinstance(result, KvferryError):
             sidecar.num_pending = 0
             sidecar.error = str(result) if sidecar.is_supported else "its kvferry version does not support link probes"
@@ -192,7 +193,8 @@ class LinkTracker:
         self._traffic.retain(self.sidecars)
         hosts = {name: each.node.endpoint.tcp.rpartition(":")[0] for name, each in self.sidecars.items() if each.is_supported}
         if self._interval and hosts != self._hosts:
-            self._hosts, self._peers = hosts, sample_peers(hosts, _NUM_PEERS)
+            self._hosts = hosts
+            self._peers = sample_peers(hosts, _NUM_PEERS)
 
     def _is_monitored(self, sender: str, receiver: str) -> bool:
         """Return whether probing is on, both sidecars support it, and there is a network between them."""

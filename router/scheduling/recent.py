@@ -26,5 +26,6 @@ class RecentHashes(Generic[V]):
     def trim(self) -> None:
         """Start a new generation if the current one is full, and forget the previous one."""
         if 2 * len(self.current) >= self._max_entries:
-            self.current, self.previous = {}, self.current
+            self.previous = self.current
+            self.current = {}
             self.generation += 1

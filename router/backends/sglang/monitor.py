@@ -90,7 +90,8 @@ class Monitor(ProxyMonitor):
         except OverloadedError:
             raise
         except KvferryError as error:
-            self._settings, self._is_hung = [], isinstance(error, HungError)
+            self._settings = []
+            self._is_hung = isinstance(error, HungError)
             if isinstance(error, PeerUnavailableError) and not self._is_hung:
                 self.reset_at = self._cluster.clock.now()
             if self._is_stalled():
@@ -177,7 +178,8 @@ class Monitor(ProxyMonitor):
         if (mode := info["disaggregation_mode"]) != role:
             why = f"its --disaggregation-mode is {mode}"
             raise WrongRoleError(f"the instance cannot have the role {role}", where=self._where, why=why)
-        self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
+        self.bootstrap_port = int(info["disaggregation_bootstrap_port"])
+        self.cache.block_tokens = int(info["page_size"])
         self._model = str(info["served_model_name"])
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
         self.has_rust_frontend = info.get("frontend") == "rust"

@@ -198,9 +198,11 @@ class Monitor(ProxyMonitor):
                 if follows_load or wants_totals or self._pending_since < math.inf or now() >= next_scrape:
                     started = now()
                     self._read_metrics(await self._scraper.scrape())
-                    self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
+                    self._scraped_at = started
+                    next_scrape = now() + _IDLE_SCRAPE_SECONDS
         except PeerUnavailableError as failure:
-            self._is_down, self.reset_at = True, now()
+            self._is_down = True
+            self.reset_at = now()
             self._scraper.reset()
             if was_down:  # A vLLM that has killed its engine on SIGTERM stops listening, but leaves its requests open forever.
                 self._cluster.report_stall(self.client.name, recast(failure, StoppingError))
@@ -351,7 +353,9 @@ class Monitor(ProxyMonitor):
         with contextlib.suppress(TimeoutError, PeerUnavailableError):
             async with running_timeout(_PAUSE_CHECK_SECONDS):
                 found = _PAUSED.search((await self.client.fetch("/is_paused"))[1])
-            was_paused, self._is_paused, self._can_pause = self._is_paused, bool(found and found[1] == b"true"), bool(found)
+            was_paused = self._is_paused
+            self._is_paused = bool(found and found[1] == b"true")
+            self._can_pause = bool(found)
             if was_paused and not self._is_paused:
                 self._note_progress()
         self._cluster.registry.set_paused(self.client.name, is_paused=self._is_paused)

@@ -161,7 +161,8 @@ class Connection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         if (response := self._response) and response.status:
-            self._response, self._is_reusable = None, self._parser.should_keep_alive()
+            self._response = None
+            self._is_reusable = self._parser.should_keep_alive()
             response.end()
 
     def parse(self, data: bytes) -> None:

@@ -228,7 +228,8 @@ class _Server:
 
         It does not raise, because every waiting request may have left.
         """
-        self._looked_up_at, look_up = -math.inf, partial(socket.getaddrinfo, self._host, self._port, type=socket.SOCK_STREAM)
+        self._looked_up_at = -math.inf
+        look_up = partial(socket.getaddrinfo, self._host, self._port, type=socket.SOCK_STREAM)
         try:
             try:
                 found = look_up(flags=socket.AI_NUMERICHOST)

@@ -35,7 +35,9 @@ class RecentBlocks:
 
     def _expire(self, now: float) -> None:
         if (period := now // _RECENT_SECONDS) != self._period:
-            self._new, self._old, self._period = set(), self._new if period == self._period + 1 else set(), period
+            self._old = self._new if period == self._period + 1 else set()
+            self._new = set()
+            self._period = period
 
 
 def _list_lengths(blocks: Sequence[int]) -> list[int]:
