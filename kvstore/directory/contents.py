@@ -15,9 +15,11 @@ from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.types import BlockId, NodeAddress
 
-# Handling this many keys takes about 1.5 ms. A step does so for the pool's journal, the disk's journal and the scan.
+# One step reads at most this many keys from each source: the pool's change log, the disk's change log and the scan of the disk.
+# Each such batch takes about 1.5 ms.
 _KEYS_PER_STEP = 512
-# Each step of the check for missed evictions examines this many reported keys, and as many unreported ones.
+# After a change log has overflowed, keys are rechecked in case their eviction was missed. Each step rechecks this many keys that
+# the directory knows, and as many that it does not know yet.
 _ROTATED_KEYS = _KEYS_PER_STEP // 2
 
 
@@ -31,7 +33,7 @@ class Pool(Protocol):
 
 
 class Contents:
-    """Fills an ``inventory`` for the directory with a pool's blocks, first from memory and then from disk.
+    """Feeds the keys of a pool's blocks, first in memory and then on disk, into ``inventory``, for reports to the directory.
 
     For a full resync, create a new instance.
     """
@@ -49,7 +51,7 @@ class Contents:
 
     @property
     def has_work(self) -> bool:
-        """Whether :meth:`step` would do anything."""
+        """Whether there are changes, rechecks or disk blocks that have yet to be applied to the node's inventory of keys."""
         if self._pool_position != self._pool.position or self._num_doubtful:
             return True
         if self._disk is not None and self._disk_position != self._disk.journal.position:
@@ -63,11 +65,17 @@ class Contents:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the inventory is being checked for missed evictions. A report meanwhile could let keys escape the check."""
+        """Whether the node's keys are being rechecked, because a change log overflowed and evictions may have been missed.
+
+        Send no report to the directory meanwhile: it moves keys between the queues being checked, so some could be skipped.
+        """
         return self._num_doubtful > 0
 
     def step(self) -> None:
-        """Update the inventory from the next changes, and from a scan if a journal does not reach back far enough."""
+        """Apply one batch of the pool's and the disk's changes to the set of keys that the node reports to the directory.
+
+        If a change log (journal) has dropped unread events, also recheck or list one batch of keys.
+        """
         changes = self._pool.read_changes(self._pool_position, _KEYS_PER_STEP)
         self._pool_position = changes.position
         if changes.is_snapshot:

@@ -36,7 +36,9 @@ class Directory(Protocol):
         """Return all listed nodes, ordered by name and incarnation."""
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """Apply a node's inventory changes and return the digest of its inventory. Reports of unlisted nodes are ignored.
+        """Apply the keys that a node has stored and removed, and return a digest of all keys that the directory has for it.
+
+        The node compares the digest with its own to detect lost updates. Reports of unlisted nodes are ignored.
 
         Reports for one node must come from one process, one at a time.
         """
@@ -85,7 +87,10 @@ class EmbeddedDirectory:
         return tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """Apply a node's inventory changes and return its digest. Raises OverloadedError at the placement limit."""
+        """Apply the keys that a node has stored and removed, and return a digest of all keys that the directory has for it.
+
+        Raises OverloadedError if the directory has reached its limit of (node, block) entries.
+        """
         self._forget_expired()
         return self._placements.report(report) if report.address in self._entries else NOTHING
 

@@ -1,4 +1,8 @@
-"""Builds a node's incremental inventory reports for the directory, with a full resync when their digests disagree."""
+"""Builds the reports that tell the directory which block keys a node has stored and removed.
+
+The directory answers with a digest of the node's keys. If that differs from the node's own digest, the node reports all keys
+again.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,16 @@ from kvferry.types import NodeAddress
 
 __all__ = ["Inventory"]
 
-# A report of this size takes 1 ms in the embedded directory, and 15 ms across 16 scripts in Redis.
+# The maximum number of keys in one report. Applying that many takes 1 ms in the embedded directory, and 15 ms across 16 Lua
+# scripts in Redis.
 _MAX_KEYS = 1024
 
 
 class Inventory:
     """Tracks which of a pool's keys the directory knows. A key stored and removed between two reports is never reported.
 
-    ``reported`` is the set of a disk index, if the changes come from ``Tiers``. That feed lists the disk again after a resync.
+    ``reported`` is the set in which to keep the reported keys. With a disk tier, pass ``DiskIndex.reported``. A full resync
+    clears that set, which makes the combined change feed of memory and disk (``Tiers``) list the disk's keys again.
 
     Attributes:
         position: Journal position of the first pool change that has not been applied.
@@ -40,7 +46,7 @@ class Inventory:
         self._resync = True
 
     def follow(self, changes: Changes) -> None:
-        """Apply the pool's changes. O(events)."""
+        """Queue the keys that the pool has stored and removed for the next reports to the directory. O(events)."""
         self.position = changes.position
         if changes.is_snapshot:
             for key in (*self._reported.unmarked, *self._unreported):
@@ -79,9 +85,9 @@ class Inventory:
         return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync)
 
     def answered(self, report: InventoryReport, digest: InventoryDigest) -> bool:
-        """Record that the directory applied ``report``, and return whether its ``digest`` matches the local one.
+        """Record that the directory applied ``report``, and return whether its ``digest`` of the node's keys matches ours.
 
-        A mismatch schedules a full resync, which takes O(keys).
+        After a mismatch, all keys are queued to be reported again, which takes O(keys).
         """
         if self.confirm(report, digest):
             return True
@@ -94,9 +100,9 @@ class Inventory:
         return False
 
     def confirm(self, report: InventoryReport, digest: InventoryDigest) -> bool:
-        """Record that the directory applied ``report``, and return whether its ``digest`` matches.
+        """Record that the directory applied ``report``, and return whether its ``digest`` of the node's keys matches ours.
 
-        Unlike :meth:`answered`, it prepares no resync: after a mismatch, the caller creates a new inventory.
+        After a mismatch, the caller must arrange for all keys to be reported again, for example by creating a new inventory.
         """
         for key in report.stored:
             self._unreported.pop(key)
@@ -119,6 +125,6 @@ class Inventory:
 
 
 def _xor_keys(keys: Sequence[BlockKey]) -> int:
-    """Return the XOR of the keys' :func:`placements.key_bits`, without a Python call for each."""
+    """Return the XOR of the first 32 bits of all ``keys``, for the digest of a node's keys. NumPy avoids a call per key."""
     words = np.frombuffer(b"".join(keys), "<u4")
     return int(np.bitwise_xor.reduce(words[:: KEY_BYTES // words.itemsize]))

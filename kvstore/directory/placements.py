@@ -34,7 +34,7 @@ __all__ = [
 TAG_BYTES = 4
 _TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 
-# At 150 bytes per placement, this limits the index to 3 GB.
+# The limit on placements, which are (node, block) entries. At 150 bytes each, the index takes at most 3 GB.
 _MAX_PLACEMENTS = 20_000_000
 # The number of departed nodes' block entries that are freed on each announcement of a node. That takes 3 ms.
 _RECLAIM_BATCH = 2_000
@@ -131,7 +131,7 @@ class Placements:
         self._count = 0
 
     def report(self, report: InventoryReport) -> InventoryDigest:
-        """Apply a report and return the inventory's new digest. O(keys in the report).
+        """Apply the keys that a node has stored and removed, and return the new digest of all its keys. O(keys in the report).
 
         Raises OverloadedError if the index would exceed its limit. Removals are still applied.
         """
@@ -157,7 +157,8 @@ class Placements:
         """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
         holders = []
         ends = [0]
-        for tags, run in groupby(map(self._holders.get, keys)):  # Consecutive blocks are usually on the same nodes.
+        # Consecutive blocks are usually on the same nodes, so each such run of blocks is processed only once.
+        for tags, run in groupby(map(self._holders.get, keys)):
             if tags is None:
                 break
             holders.append(tags)
@@ -166,7 +167,7 @@ class Placements:
         return replicas([(self._valid[tag].address, ends[num]) for tag, num in num_runs.items() if tag in self._valid])
 
     def forget(self, address: NodeAddress) -> None:
-        """Invalidate a node's inventory. O(1)."""
+        """Hide all of a node's blocks from lookups in O(1). Their index entries are freed later, in batches."""
         inventory = self._inventories.pop(address, None)
         if inventory is not None:
             del self._valid[inventory.tag]
@@ -182,7 +183,7 @@ class Placements:
             self._drop(self._invalidated[-1], self._invalidated[-1].keys.popitem()[0])
 
     def __len__(self) -> int:
-        """Return the number of placements in memory, including invalidated ones."""
+        """Return the number of (node, block) entries, including those of departed or resynced nodes that are not freed yet."""
         return self._count
 
     def check_invariants(self) -> None:

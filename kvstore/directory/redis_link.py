@@ -36,7 +36,8 @@ __all__ = ["RedisLink", "Script"]
 _CALL_SECONDS = 2.0
 _MAX_CONNECTIONS = 4
 _ADDRESS_CHECK_SECONDS = 15.0
-# The replies of a server that cannot act as the primary. redis-py has no type for some, and Redis 6 wraps those of a script.
+# These errors mean that a Redis server cannot act as the primary. They are matched by text as well as by type, because redis-py
+# has no exception type for some, and Redis 6 wraps errors that occur inside a script.
 _REFUSAL_TYPES = (ReadOnlyError, MasterDownError, BusyLoadingError)
 _REFUSAL_CODES = re.compile(r"\b(?:READONLY|MASTERDOWN|NOREPLICAS|MISCONF|BUSY|REDIRECT)\b")
 _URL_HINT = "Use redis://HOST:PORT/DB, redis+sentinel://HOST:PORT,HOST:PORT/NAME or redis+cluster://HOST:PORT,HOST:PORT."
@@ -101,9 +102,10 @@ class RedisLink:
         return await self._run(scripts, may_retry=True)
 
     async def read_stream(self, key: str, after: bytes, count: int, *, waits: bool) -> list[tuple[bytes, dict[bytes, bytes]]]:
-        """Return a stream's next entries, and with ``waits``, wait briefly for one. Raises PeerUnavailableError.
+        """Return up to ``count`` entries of a Redis stream after the ID ``after``. If ``waits`` is set, block briefly for one.
 
-        A script cannot wait. After a failover, this relies on other calls to replace the client.
+        This sends XREAD directly, because a Lua script cannot block. It raises PeerUnavailableError on failure, but does not look
+        for a new primary: only calls that run scripts do that.
         """
         blocking = ("BLOCK", max(1, int(1000 * self._call_seconds / 4))) if waits else ()
         try:
@@ -132,7 +134,8 @@ class RedisLink:
                 if may_retry and self._client is client and (is_refused or (is_silent and self._url.mode == "single")):
                     self._replace_client()
                 if self._client is client or is_silent or not may_retry:
-                    # A server that lacks AUTH or HELLO echoes their arguments, including the password.
+                    # Cut the arguments from the error message, because a server that lacks AUTH or HELLO echoes them, including
+                    # the password.
                     why = str(error).partition(", with args beginning with")[0] or type(error).__name__
                     raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
         return await self._run(scripts, may_retry=False)
@@ -151,12 +154,18 @@ class RedisLink:
                     await close()
 
     def _replace_client(self) -> None:
-        """Make later calls resolve the address and connect again. Call this while the current client is in use."""
+        """Create a new Redis client, so that later calls resolve the address and connect again.
+
+        Call this only while a call is using the old client, because the last such call is what closes it.
+        """
         self._client, self._close = _create_client(self._url, self._files, self._call_seconds)
         self._checking_client = None
 
     async def _check_address(self) -> None:
-        """Replace the client if it cannot see what a new connection writes. A former primary may go on accepting writes."""
+        """Detect a Redis failover by writing a key on a new connection, and reconnect if the existing client cannot see the key.
+
+        Errors alone would not reveal the failover, because a former primary may go on accepting writes.
+        """
         keys = (f"{{kvferry}}:check:{secrets.token_hex(8)}",)
         # Ignore errors in this background check. The next real call reports a server that is down.
         with contextlib.suppress(Exception):
@@ -203,7 +212,8 @@ class RedisLink:
             async with asyncio.timeout(self._call_seconds), self._connection_limit:
                 yield
         finally:
-            # redis-py swallows a cancellation that arrives while it checks whether a connection is alive.
+            # Raise the task's cancellation again, because redis-py swallows one that arrives while it checks whether a connection
+            # is alive.
             if task is not None and task.cancelling() > num_cancellations:
                 raise asyncio.CancelledError
 
@@ -222,7 +232,8 @@ def _read_files(url: RedisUrl) -> dict[str, str | bytes]:
         try:
             files[name] = parse_secret(read_file(path)) if name.endswith("password_file") else read_file(path)
         except ValueError as error:
-            # A certificate may be issued after start-up. Until then, connecting fails with the cause.
+            # Only an unreadable password file is an error here. A certificate may be issued after start-up, and until then each
+            # connection attempt reports that it is missing.
             if name.endswith("password_file"):
                 raise ValueError(f"cannot read {name}: {error}") from None
     return files
@@ -251,7 +262,8 @@ def _create_client(url: RedisUrl, files: dict[str, str | bytes], call_seconds: f
 
 
 def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
-    # redis-py refreshes the slot map only after two attempts have timed out, and all three steps must fit into one call.
+    # Give each socket operation a third of the call's timeout. redis-py refreshes the Cluster's slot map only after two attempts
+    # have timed out, and both attempts and the refresh must fit into one call.
     options = {"ssl": url.tls, **options, **_make_timeouts(options["socket_timeout"] / 3)}
     nodes = [ClusterNode(host, port) for host, port in url.hosts]
     # Keep the configured host names, so that the cluster is found again after all of its addresses have changed.
@@ -269,7 +281,8 @@ def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any,
 
 def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
     options = {"ssl": url.tls, **options}
-    # A call must finish in time even if only the last Sentinel responds. Sentinels have their own credentials.
+    # Divide the timeout among the Sentinels, so that a call finishes in time even if only the last one responds. Sentinels share
+    # the primary's TLS options, but have their own credentials.
     discovery = {**_make_timeouts(options["socket_timeout"] / (len(url.hosts) + 1)), "retry": Retry(NoBackoff(), 0)}
     discovery |= {name: value for name, value in options.items() if name.startswith("ssl")}
     discovery |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
@@ -290,7 +303,10 @@ def _make_timeouts(seconds: float) -> dict[str, Any]:
 
 
 class _Sentinel(Sentinel):
-    """Reports why discovery failed. redis-py's message omits the cause and lists the connection options, which are secret."""
+    """A Sentinel client whose error says why it found no primary.
+
+    The message of redis-py omits the cause, and lists the connection options, which include secrets.
+    """
 
     async def discover_master(self, service_name: str) -> Any:
         try:

@@ -3,8 +3,9 @@
 One hash holds the announcements as JSON, and a sorted set holds their expiry times. A stream names each node that has joined,
 changed or left. A reader whose last entry is no longer in the stream, as after a loss of data, reads all nodes again.
 
-Earlier releases do not write to the stream. While any of their nodes are listed, Redis compares those with copies on behalf of
-all readers. The scripts read the time from the Redis server, so clocks of different machines are never compared.
+Nodes of earlier kvferry releases do not write to the stream. While any are listed, a Lua script detects their changes by
+comparing their announcements with saved copies, and logs them in the stream for all readers. The scripts read the time from the
+Redis server, so clocks of different machines are never compared.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvferry.types import Incarnation, NodeAddress, NodeId
 log = logging.getLogger(__name__)
 
 _MAX_NODE_BYTES = 64 << 10
-# Parsing this many announcements holds the event loop for about 3 ms.
+# Announcements are read from Redis in pages of this size. Parsing one page blocks the event loop for about 3 ms.
 _NODES_PER_PAGE = 128
 
 # The hash tag in braces puts all of these keys in one Redis Cluster slot.
@@ -41,9 +42,10 @@ KEYS = (
 )
 _READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
 
-# Starts every script. If the data has another format version, it returns that version and changes nothing; no script returns an
-# integer otherwise. A missing format key means version 1.
-# `logged` repeats the expiry times of the nodes that log their changes, because an earlier release may prune them silently.
+# This Lua prelude starts every script on node announcements, and removes the expired nodes. If the data has another format
+# version, it returns that version and changes nothing; no script returns an integer otherwise. A missing format key means version
+# 1. The sorted set `logged` is a second copy of the expiry times of the nodes that write to the change stream. With it, a node's
+# expiry is logged even if an earlier kvferry release has removed the node without logging that.
 PRUNE = """
 local nodes, expiry, tags, tags_version, format_key, changes, logged = unpack(KEYS)
 local format = redis.call('GET', format_key)
@@ -68,8 +70,8 @@ end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
 """
-# This script lists a node, and returns a true value if the node was not listed. A deletion comes first so that nodes stay listed
-# when Redis is out of memory: it rejects only the first write of a script.
+# This script registers or renews a node, and returns a true value if the node is new. Its first write is a deletion, so that
+# renewals work when Redis is out of memory: Redis always allows a deletion, and never rejects a script's later writes.
 ANNOUNCE = (
     PRUNE
     + """
@@ -85,9 +87,10 @@ return is_new and 'new'
 """
 )
 WITHDRAW = PRUNE + "forget(ARGV[1])"
-# This script takes the ID and the microseconds of the last change that a reader has seen. It returns the data's epoch, the same
-# two values for the newest change, whether the list that follows has all nodes, and the nodes to read again. Its first deletion
-# does nothing, but lets it write when Redis is out of memory, and makes it fail on a replica.
+# This script tells a reader which nodes have changed. It takes the reader's cursor: the stream ID and the microseconds field of
+# the last change that it has seen. It returns the epoch (an ID that changes when Redis loses its data), the new cursor, whether
+# the list that follows has all nodes, and the nodes to read again. Its first ZREM removes nothing, but lets the script write when
+# Redis is out of memory, and makes it fail on a replica.
 _LIST_CHANGES = (
     PRUNE
     + """
@@ -130,9 +133,10 @@ local newest = redis.call('XREVRANGE', changes, '+', '-', 'COUNT', 1)[1]
 return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1, members}
 """
 )
-# This script returns the data's epoch, and then each node's announcement, or nil if it is not listed. Changes of earlier
-# releases' nodes are detected by comparison with a saved copy. A copy that differs from what the reader now receives is
-# invalidated, or the reader would miss a change back to it.
+# This script returns the epoch (an ID that changes when Redis loses its data), and then each requested node's announcement, or
+# nil if it is not listed. Nodes of earlier kvferry releases do not log their changes, so those are detected by comparison with a
+# saved copy of the announcement. If the reader receives something other than that copy, the copy is invalidated. Otherwise the
+# reader would not notice if the announcement changed back.
 _READ = (
     PRUNE
     + """
@@ -155,7 +159,7 @@ class NodeMirror:
     """A local copy of the node announcements in Redis. ``run`` runs a script there, and ``peer`` names the server in logs.
 
     Attributes:
-        epoch: Identifies the data that was last read.
+        epoch: An ID of the Redis data set at the last read. It changes when Redis has lost its data, and once a day.
     """
 
     def __init__(self, run: Callable[[Script], Awaitable[list[Any]]], peer: str) -> None:
@@ -164,7 +168,8 @@ class NodeMirror:
         self._peer = peer
         self._cursor = [b"0-1", b""]
         self._outdated: dict[bytes, None] = {}  # The nodes that must be read again. A cancelled call leaves them to the next one.
-        self._text_hashes: dict[bytes, int] = {}  # A hash of each node's announcement, including the invalid ones.
+        # A hash of each node's announcement, valid or not, so that an unchanged one is not parsed or logged again.
+        self._text_hashes: dict[bytes, int] = {}
         self._sorted: list[NodeInfo] = []
         self._listing: tuple[NodeInfo, ...] | None = ()
         self._lock = asyncio.Lock()

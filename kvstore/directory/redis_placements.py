@@ -1,10 +1,11 @@
 """Storage format of block placements in Redis, with the scripts that read and update them.
 
-Each block key is a field in one of 65,536 small hashes, called buckets. Redis encodes small hashes compactly, so a block costs
-30 bytes instead of the 104 of a top-level key. The field's value concatenates the tags (4 random bytes each) of the inventories
-that contain the block. :mod:`kvferry.kvstore.redis_directory` maps tags to nodes. Deleting a tag there invalidates the whole
-inventory at once, and :func:`reclaim` frees the memory later. So that it need not search the buckets, each inventory also lists
-its own keys: the first 32,000 or so in packed strings, and the rest in up to 4,096 small hashes called shards.
+Each block key is a field in one of 65,536 small hashes, called buckets. Redis encodes small hashes compactly, so a block costs 30
+bytes instead of the 104 of a top-level key. The field's value concatenates the tags (4 random bytes each) of the inventories that
+contain the block. An *inventory* is the set of keys that one node has reported. :mod:`kvferry.kvstore.redis_directory` maps tags
+to nodes. Deleting a tag there invalidates the whole inventory at once, and :func:`reclaim` frees the memory later. So that it
+need not search the buckets, each inventory also lists its own keys: the first 32,000 or so in packed strings, and the rest in up
+to 4,096 small hashes called shards.
 
 Buckets are grouped into 16 partitions. Each occupies one Redis Cluster slot and keeps its own digest of every inventory.
 """
@@ -27,18 +28,21 @@ __all__ = ["cleaning", "lookup", "read_lookup", "read_reporting", "reporting"]
 _PARTITIONS = 16
 _BUCKETS = 4096
 _SHARDS = 256
-# Removing this many blocks takes about 10 ms.
+# One clean-up script removes about this many of a departed node's block entries, which blocks Redis for about 10 ms.
 _BLOCKS_PER_CLEANUP = 512
-# Redis serves no other client during a script. Cleaning this many buckets takes 1 ms at 16 blocks each.
+# One clean-up script scans this many Redis hashes (buckets), because Redis serves no other client meanwhile. That takes 1 ms at
+# 16 blocks per hash.
 _BUCKETS_PER_CLEANUP = 128
 # The interval between scans for block entries whose node has left. The first node that reports after it does the scan.
 _CLEANING_MS = 5_000
 
-# ARGV[4] concatenates the keys: removed blocks first, then stored blocks. After KEYS[4], each has its bucket and its shard.
-# KEYS[3] has the tags that list their keys, because an earlier release leaves those behind when it deletes a tag from KEYS[1].
-# KEYS[4] has the packed strings.
-# When out of memory, Redis rejects a script's first write if it may allocate, but accepts every write after a deletion. The
-# script therefore probes for memory with HSET if it has blocks to store, and then runs HDEL so that it cannot fail halfway.
+# This script applies a node's removed and stored block keys to one partition of the directory. ARGV[1] is the ID (tag) of the
+# node's key set, and ARGV[4] concatenates the keys, the removed ones first. KEYS[1] maps each tag to its digest. KEYS[3] names
+# the tags that have a key list for later clean-up, because an earlier kvferry release leaves the list behind when it deletes a
+# tag from KEYS[1]. KEYS[4] holds the start of this tag's key list. Two more KEYS follow for each block: the hash that maps it to
+# its tags (bucket), and the hash into which the key list overflows (shard). When out of memory, Redis rejects a script's first
+# write if it may allocate, but accepts every write after a deletion. The script therefore probes for memory with HSET if it has
+# blocks to store, and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
 local tag, removed, keys = ARGV[1], tonumber(ARGV[2]), ARGV[4]
 local digest = redis.call('HGET', KEYS[1], tag) or '0 0'
@@ -86,7 +90,8 @@ if redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[3]) then
 end
 return {blocks, xor, used, full and 1 or 0}
 """
-# Consecutive blocks are usually on the same nodes, so the result is run-length encoded as (count, tags) pairs.
+# This script returns the IDs (tags) of the nodes that store each block of a prefix. Consecutive blocks are usually on the same
+# nodes, so the result is run-length encoded as (count, tags) pairs.
 _LOOK_UP = """
 local found, before, same = {}, nil, 0
 for i, bucket in ipairs(KEYS) do
@@ -101,8 +106,9 @@ end
 if before then found[#found + 1] = same; found[#found + 1] = before end
 return found
 """
-# This script reads a departed node's key lists (shards) after KEYS[1] until it has enough keys, and returns the number of shards
-# read and the keys. It renews the clean-up marker, so that no other node starts the same work.
+# This script reads the hashes (shards) that list a departed node's block keys, from KEYS[2] on, until it has ARGV[2] keys. It
+# returns the number of shards read and the keys. It also renews KEYS[1], an expiring key that stops other nodes from starting the
+# same clean-up.
 _READ_SHARDS = """
 redis.call('DEL', KEYS[1])
 redis.call('SET', KEYS[1], '', 'PX', ARGV[1])
@@ -112,7 +118,8 @@ for i = 2, #KEYS do
   if #found >= tonumber(ARGV[2]) or i == #KEYS then return {i - 1, found} end
 end
 """
-# This script deletes an inventory's key list, and returns whether the inventory still has placements.
+# This script deletes the list of a departed node's block keys, and returns whether the node still has block entries in the
+# partition.
 _FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) redis.call('DEL', KEYS[3]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
 _CLEAN = """
 local void = {}
@@ -153,18 +160,22 @@ _SHARDED = [tag + b":sharded" for tag in _HASH_TAGS]
 
 
 def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
-    """Return the scripts that apply ``report`` to inventory ``tag``. Every partition gets one, to return its partial digest."""
+    """Return the scripts that apply a node's ``report`` to its key set in Redis, whose ID is ``tag``.
+
+    Each of the 16 partitions of the key space gets a script even without changes, because each returns a part of the set's
+    digest.
+    """
     removed = _group_by_partition(report.removed)
     stored = _group_by_partition(report.stored)
     return [_build_update(tag, partition, removed[partition], stored[partition]) for partition in range(_PARTITIONS)]
 
 
 def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, frozenset[bytes]], bool]:
-    """Decode the results of the :func:`reporting` scripts.
+    """Decode the results of the scripts that applied a node's report of stored and removed keys.
 
     Returns:
-        The inventory's digest, the tags in each partition that the caller should now check for orphans, and whether Redis
-        lacked memory for some of the blocks.
+        The digest of the node's keys; by partition, the IDs (tags) of key sets that the caller should clean up if their node has
+        left; and whether Redis lacked memory for some of the blocks.
     """
     blocks = 0
     xor = 0
@@ -193,7 +204,7 @@ def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script],
 
 
 def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[int]]) -> Iterator[frozenset[bytes]]:
-    """Yield each key's inventory tags from the :func:`lookup` results, stopping at the first key that no node stores."""
+    """Decode a Redis lookup: for each key, yield the IDs (tags) of the nodes that store it, until a key that none stores."""
     found: dict[int, frozenset[bytes]] = {}
     for answer, places in zip(answers, positions, strict=True):
         start = 0
@@ -208,7 +219,11 @@ def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[i
 
 
 async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> None:
-    """Delete orphaned inventories from a partition. O(their blocks), unless an earlier release has written them."""
+    """Delete from one partition the block entries of the key sets ``tags``, whose nodes have left or resynced.
+
+    This is O(their blocks). Earlier kvferry releases keep no list of their keys, so their entries take a scan of the whole
+    partition.
+    """
     unfinished = []
     for tag in tags:
         prefix = _format_shard_prefix(tag, partition)
@@ -233,7 +248,7 @@ async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> N
 
 
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Yield the scripts that search a partition for entries of the orphaned inventories ``void``.
+    """Yield the scripts that scan a partition and delete the block entries of ``void``, the IDs of key sets that have no node.
 
     Run them one at a time, to keep Redis responsive.
     """
@@ -265,6 +280,9 @@ def _format_shard_prefix(tag: bytes, partition: int) -> bytes:
 
 
 def _find_bucket(key: BlockKey) -> tuple[int, bytes]:
-    """Return a key's partition and bucket name. They encode its last two bytes, so the field stores only the first 14."""
+    """Return a block key's partition, and the name of the Redis hash (bucket) that holds its entry.
+
+    Together they encode the key's last two bytes, so the hash field stores only the first 14.
+    """
     partition = key[15] & 15
     return partition, b"%b:%d" % (_HASH_TAGS[partition], key[14] << 4 | key[15] >> 4)
