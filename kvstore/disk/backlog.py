@@ -1,7 +1,8 @@
 """The queue of stored blocks that have not been written to disk yet.
 
-The writer copies blocks without holding them, so it neither withholds memory from requests nor counts as a cache hit. It must
-check the journal after each copy, because a block that was evicted meanwhile may have been overwritten.
+The disk writer copies blocks without taking a reference to them, so it neither withholds memory from requests nor counts as a
+cache hit. It must check the pool's change log (journal) after each copy, because a block that was evicted meanwhile may have been
+overwritten.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ __all__ = ["Backlog"]
 
 
 class Backlog:
-    """A FIFO write queue. Evicted blocks are dropped from it, so it never outgrows the pool.
+    """A FIFO queue of the blocks to write to disk. Evicted blocks are dropped from it, so it never outgrows the pool.
 
-    The newest ``spared`` blocks are held back, which implements write-back caching. ``find_parent`` saves the memory for their
-    parents, which it looks up in the pool.
+    The newest ``spared`` blocks are not written yet, which implements write-back caching. If ``find_parent`` is given, the queue
+    calls it to get the key of a block's predecessor in its prefix, and saves memory by not storing those keys.
     """
 
     def __init__(self, spared: int = 0, find_parent: Callable[[BlockKey], BlockKey | None] | None = None) -> None:
@@ -53,7 +54,11 @@ class Backlog:
         self._spared = 0
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
-        """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
+        """Queue the blocks that the pool has newly stored, and drop those that it has evicted.
+
+        ``changes`` must start at :attr:`position`. ``written`` returns whether a key is already on disk, and so need not be
+        queued.
+        """
         self.position = changes.position
         if changes.is_snapshot:
             self._waiting = create_key_map(0 if self._find_parent else KEY_BYTES)
@@ -77,7 +82,7 @@ class Backlog:
         return tuple(blocks)
 
     def unchanged(self, block: Stored) -> bool:
-        """Return whether the block has stayed in the pool since :meth:`next` returned it."""
+        """Return whether a block has stayed in the pool since it was handed to the disk writer, so that its copy is valid."""
         return (self._offered.get(block.key) or self._urgent.get(block.key)) is block
 
     def done(self, block: Stored) -> None:

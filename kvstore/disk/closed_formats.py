@@ -27,14 +27,15 @@ from kvferry.layout import Layout
 T = TypeVar("T")
 
 UNKNOWN_WEIGHTS = "unknown"
-"""The placeholder for a disk format's model digest, if its fingerprint was too long for the file's header."""
+"""Stands in for the digest of a model's weights if a disk file's header does not hold the model's full fingerprint."""
 
 
 @dataclass
 class Tally:
     """The blocks that an erase has removed from a disk and left on it.
 
-    ``erased`` counts by weights and tenant, and ``left`` by weights and by whether the record names a tenant.
+    ``erased`` counts blocks by (digest of the model's weights, tenant ID). ``left`` counts them by (digest of the weights,
+    whether the block's tenant is known).
     """
 
     erased: Counter[tuple[str, int]] = field(default_factory=Counter)
@@ -47,7 +48,7 @@ class Tally:
 
 
 class _Files(NamedTuple):
-    """One format's files in one directory."""
+    """The ``index`` and ``blocks`` files that one disk directory has for one model and KV layout."""
 
     directory: Path
     path: Path
@@ -61,9 +62,11 @@ class _Files(NamedTuple):
 
 
 def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs: Cutoffs, *, is_whole: bool) -> Tally:
-    """Erase the dead records in some directories, and zero every slot without a record, except in the ``active`` formats.
+    """Remove the blocks that the erases in ``cutoffs`` cover from disk directories, and zero all unused slots.
 
-    Nothing else may change those formats meanwhile. ``is_whole`` says that no other directory can have parts of their chains.
+    A *format* is the files for one model and KV layout. Those at the ``active`` paths are skipped, and nothing else may change
+    the others meanwhile. ``is_whole`` means that ``drives`` has all of the pool's directories, so no block has its parent
+    elsewhere.
     """
     by_header: dict[bytes, list[_Files]] = {}
     for directory, drive in drives.items():
@@ -84,11 +87,11 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
 
 
 def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int) -> None:
-    """Give the timestamp ``stamp`` to disk records that only look erased, because they were written after the erase's sweep.
+    """Give new timestamps, from ``stamp`` on, to disk records that look erased but were written after the erase.
 
-    That sweep, at ``swept_at``, had removed all records that the erase covers.
-
-    An earlier release has written them since, after a downgrade. It numbers its records instead of stamping them.
+    After a downgrade, an earlier kvferry release writes small counters in place of timestamps, so its records seem older than any
+    erase. All records that were really erased had been removed by the time ``swept_at``, so those in an index file that was
+    modified later are valid.
     """
     if (lock := lock_for_sweep(directory)) is None:
         return
@@ -182,7 +185,7 @@ def _write_records(path: Path, slots: Slots, records: bytes) -> None:
             end = start + count * RECORD_BYTES
             write_all(fd, records[start:end], DESCRIPTION_BYTES + first * RECORD_BYTES)
             start = end
-        # Keep the index's modification time, which decides which inactive format gives up its space first.
+        # Keep the index file's modification time, which decides which unused model's files are shrunk first when space is needed.
         os.utime(fd, ns=(used_at, used_at))
         os.fdatasync(fd)
 

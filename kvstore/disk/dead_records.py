@@ -1,6 +1,7 @@
 """Finds the disk records that an erase or ``remove_all`` covers. Pure (no I/O).
 
-A record's ``turn`` is the timestamp of its write or, for a value's first block, of its put.
+A record's ``turn`` is the timestamp of its write to disk. For the first block of a value (bytes under a client's own key), it is
+the time at which the client put the value.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.value_heads import MARKER_BYTES
 
 Cutoffs = Mapping[Floor, int]
-"""Maps each erase record (floor) to the timestamp before which this sidecar's copies in its scope are dead."""
+"""Maps each erase (``Floor``) to a timestamp. Data in its scope that this sidecar stored before then counts as erased."""
 
-# A value's tenant marker is in the low bytes of its key's second 64-bit word.
+# This mask extracts the bytes that identify a stored value's tenant (its marker) from the second 64-bit word of its key.
 _MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)
 
 
 def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> Mask:
-    """Return which of the ``slots`` of ``rows`` an erase covers, in a format whose fingerprint has the digest ``weights``."""
+    """Return a mask of the disk ``slots`` whose blocks an erase covers.
+
+    ``rows`` are the index records of one model, and ``weights`` is the digest of that model's fingerprint.
+    """
     by_tenant: dict[int, int] = {}
     for_all = 0
     for floor, cutoff in cutoffs.items():
@@ -38,10 +42,11 @@ def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> M
 
 
 def select_removed_values(rows: Rows, slots: Slots, cutoffs: Cutoffs, *, is_whole: bool) -> Mask:
-    """Return which of the ``slots`` of ``rows`` belong to values that ``remove_all`` has removed.
+    """Return a mask of the disk ``slots`` that hold blocks of client values which ``remove_all`` has removed.
 
-    Only a value's head has its marker. If ``slots`` cover every directory, as ``is_whole`` says, older blocks that no longer
-    lead to a head are selected too: they may be of a removed value, and cannot be read.
+    Only the key of a value's first block identifies its tenant, so other blocks are traced to it through their parents.
+    ``is_whole`` means that ``slots`` cover every disk directory. Blocks that predate the removal and whose first block is missing
+    are then selected too: they may belong to a removed value, and cannot be read anyway.
     """
     floors = {floor: cutoff for floor, cutoff in cutoffs.items() if floor.scope.marker}
     if not floors or not len(slots):

@@ -92,8 +92,8 @@ class DiskFiles:
 
     Args:
         folder: The directory that contains the files.
-        description: The result of ``describe``. Files for another model or layout are emptied. Files in a newer format are
-            left untouched, and OSError is raised.
+        description: The JSON that identifies the model and KV layout, from ``records.describe``. Files for another model or
+            layout are emptied. Files in a newer format are left untouched, and OSError is raised.
         block_bytes: Size of one block.
         nbytes: Disk space for the slots and their records.
     """
@@ -130,7 +130,10 @@ class DiskFiles:
             self.slots = slots
 
     def check(self) -> None:
-        """Read the start of the first slot and write it back, through to the drive. No other thread may be writing."""
+        """Test the drive by reading the first page of the ``blocks`` file, writing it back and syncing.
+
+        No other thread may be writing.
+        """
         if self.slots:
             page = memoryview(mmap.mmap(-1, _ALIGNMENT))
             _read(self._content, page, 0)
@@ -162,7 +165,7 @@ class DiskFiles:
         os.fdatasync(self._index)
 
     def zero(self, slots: Slots) -> None:
-        """Remove the contents of slots that have no record."""
+        """Zero the block data in these disk slots, which must no longer have index records."""
         zero_slots(self._content, slots, self.slot_bytes)
 
     def sync_contents(self) -> None:
@@ -179,7 +182,10 @@ class DiskFiles:
         self.write_records([record for _, record in blocks])
 
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
-        """Erase the records of the blocks' slots, and then write their contents. The arguments are those of :meth:`write`."""
+        """Write blocks' data to their disk slots, after erasing the slots' old index records.
+
+        Each of ``blocks`` is a slot in the page-aligned buffer ``memory``, and the record that names the slot on disk.
+        """
         for place, first, count in _coalesce(blocks):
             write_all(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
             part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
@@ -207,7 +213,10 @@ class DiskFiles:
         return read_verified(self._content, memory, blocks, self._block_bytes)
 
     def read_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
-        """Read like :meth:`read_into`, but leave it to the caller's checksums to find the corrupt and unreadable blocks."""
+        """Read blocks from disk into the given slots of ``memory`` without verifying them.
+
+        Read errors are ignored, so the caller must compare checksums to find corrupt and unreadable blocks.
+        """
         _read_slots(self._content, memory, blocks, self.slot_bytes)
 
     def _prepare(self, header: bytes) -> None:

@@ -1,7 +1,8 @@
-"""Shares a directory's space between the formats that it holds. A format is one fingerprint and layout.
+"""Shares a disk directory's space between *formats*. A format is the files for one model fingerprint and KV layout.
 
-The first format is in the directory itself and each further one in a subdirectory, all as version 1 files. One is *active*. The
-others only shrink, from their last slot backwards. The modification time of an index is the time of its last use.
+The first format is in the directory itself and each further one in a subdirectory, all with file format version 1. The format of
+the running model is *active*. The others are truncated when it needs their space, least recently used first. The modification
+time of a format's index file is the time of its last use.
 """
 
 from __future__ import annotations
@@ -25,25 +26,25 @@ __all__ = ["MAX_INACTIVE", "FormatSpace", "find_format", "list_formats", "scan_i
 log = logging.getLogger(__name__)
 
 MAX_INACTIVE = 15
-"""Number of inactive formats that a directory keeps. Every weight update creates one."""
+"""For how many earlier models or KV layouts a directory keeps files. Every weight update leaves one such set behind."""
 
 _PREFIX = "format-"
 _FILES = ("index", "blocks", "pins", "pins.new")
 
 
 def list_formats(directory: Path) -> list[Path]:
-    """Return the paths at which ``directory`` may hold a format, starting with itself."""
+    """Return ``directory`` and those of its subdirectories that may each hold the files of one model and KV layout."""
     return [directory, *sorted(path for path in directory.glob(_PREFIX + "[0-9a-f]" * 16) if path.is_dir())]
 
 
 def find_format(directory: Path, description: bytes) -> Path | None:
-    """Return the path of the files that match the result of ``describe``, or None."""
+    """Return the path within ``directory`` of the files for the model and KV layout in ``description``, or None."""
     header = make_header(description)
     return next((path for path in list_formats(directory) if not described_differences(header, read_header(path))), None)
 
 
 def scan_index(path: Path) -> Iterator[tuple[Slots, Rows]]:
-    """Yield the valid records of the format at ``path``, which need not be open, in chunks."""
+    """Read the index file in the directory ``path``, and yield its valid records in chunks of (slot numbers, rows)."""
     with (path / "index").open("rb") as index:
         first = 0
         index.seek(DESCRIPTION_BYTES)
@@ -53,10 +54,12 @@ def scan_index(path: Path) -> Iterator[tuple[Slots, Rows]]:
 
 
 class FormatSpace:
-    """Activates a format in a locked directory, and takes space for it from the others. Raises OSError if the disk fails.
+    """Finds room for the current model's files in a locked directory, by shrinking those of earlier models and KV layouts.
+
+    Raises OSError if the disk fails.
 
     Attributes:
-        path: Where the active format's files are, or are to be created.
+        path: Where the current model's files are, or are to be created.
     """
 
     def __init__(self, directory: Path, description: bytes, nbytes: int) -> None:
@@ -72,7 +75,7 @@ class FormatSpace:
         name = _PREFIX + hashlib.blake2b(make_header(description), digest_size=8).hexdigest()
         self.path = found or (directory / name if (directory / "index").exists() else directory)
         self.path.mkdir(mode=0o700, exist_ok=True)
-        # Make room for the active format's existing files, in case --disk-bytes has been lowered.
+        # Make room for the current model's existing files, in case --disk-bytes has been lowered.
         self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))
 
     @property
@@ -81,13 +84,13 @@ class FormatSpace:
         return self._nbytes - sum(other.nbytes for other in self._inactive)
 
     def reclaim(self, nbytes: int) -> None:
-        """Shrink the inactive formats, least recently used first, until :attr:`free_bytes` reaches ``nbytes``."""
+        """Shrink the files of earlier models and layouts, least recently used first, until the current one can use ``nbytes``."""
         while self._inactive and (missing := nbytes - self.free_bytes) > 0:
             oldest = self._inactive[0]
             self._shrink(oldest, max(0, oldest.nbytes - missing) // (oldest.slot_bytes + RECORD_BYTES))
 
     def touch(self) -> None:
-        """Mark the active format as the most recently used one."""
+        """Mark the current model's files as the most recently used, so that a later model takes their space last."""
         now = time.time_ns()
         os.utime(self.path / "index", ns=(now, now))
 
@@ -110,7 +113,7 @@ class FormatSpace:
 
 @dataclass(eq=False)
 class _Inactive:
-    """The files of a format that is not in use. ``used_at`` is in nanoseconds."""
+    """The disk files of a model or KV layout that is no longer in use. ``used_at`` is their last use, in Unix nanoseconds."""
 
     path: Path
     slots: int
@@ -119,9 +122,11 @@ class _Inactive:
 
     @classmethod
     def measure(cls, path: Path) -> _Inactive:
-        """Derive the slot size from the file sizes, because a header may hold only digests of the layout's values.
+        """Measure the disk tier's files at ``path``: their number of slots, slot size and time of last use.
 
-        ``index`` shrinks first and grows last, so a crash can only make the result too large, which cuts off no block.
+        The slot size is derived from the sizes of the two files, because the header may hold only digests of the layout's values.
+        A resize shrinks ``index`` first and grows it last, so a crash can only make the slot size seem too large. Truncating by
+        that size cuts off no block that should stay.
         """
         try:
             index = (path / "index").stat()
@@ -158,7 +163,7 @@ class _Inactive:
 
 
 def read_header(path: Path) -> bytes:
-    """Return the repaired header of the format at ``path``, or no bytes if it has no index."""
+    """Return the header of the index file in the directory ``path``, with a flipped bit repaired, or b"" if there is no file."""
     try:
         with (path / "index").open("rb") as index:
             return repair_header(index.read(DESCRIPTION_BYTES))

@@ -1,7 +1,8 @@
 """Tells a damaged index header from one of a newer release, and repairs a flipped bit. Pure (no I/O).
 
 A header's *seal* is its checksum, written as spaces and tabs at the end of the padding. It is whitespace after the JSON, so
-releases without seals ignore it. Their headers are repaired only if a single change makes them valid.
+releases without seals ignore it. A header without a seal is repaired only if flipping one bit makes it valid, and the result is
+unambiguous.
 """
 
 from __future__ import annotations

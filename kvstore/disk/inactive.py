@@ -1,4 +1,4 @@
-"""Reads the blocks of a format that the disk tier keeps but does not write."""
+"""Reads blocks from the disk files of an earlier model or KV layout, which the disk tier keeps but no longer writes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class InactiveFormat:
     def read(self, memory: Bytes, keys: Sequence[BlockKey]) -> int:
         """Read blocks into consecutive slots of the page-aligned ``memory``, and return how many leading ones are intact.
 
-        The first block that is corrupt or has been reclaimed leaves the snapshot.
+        The first block that is corrupt or has been reclaimed is treated as missing from then on.
         """
         by_path: dict[Path, list[tuple[int, Record]]] = {}
         num_intact = 0

@@ -47,21 +47,23 @@ class SlotBusyError(Exception):
 class DiskIndex:
     """Maps block keys to disk slots, and logs insertions and evictions in ``journal``.
 
-    A large index is loaded in steps. Create it with no ``allocated`` slots, load ``slots``, run :meth:`link` and call
-    :meth:`add_slots`. Meanwhile, another thread may use :meth:`get` and ``in``.
+    To load a large index in steps, create it with ``allocated=()``, pass the records to ``slots.load``, connect them to their
+    parents with :meth:`link`, and make the empty slots usable with :meth:`add_slots`. Meanwhile, another thread may use
+    :meth:`get` and ``in``.
 
     Args:
         slots: Number of slots on disk.
         records: Existing records. If two have the same key, the newer one wins.
         quotas: Block limits by tenant ID.
-        allocated: The slots that may be used before :meth:`add_slots`. By default, all.
+        allocated: The slots that already have space in the files, and so may be written. By default, all do.
         lifetimes: Learns which blocks to evict. Without it, the least recently used ones go first.
 
     Attributes:
-        slots: Each slot's record. Only loading may change it from outside.
-        reported: A set of keys for the node's inventory.
+        slots: Each slot's record. Callers may change it only while they load the index.
+        reported: The keys that this node has reported to the cluster directory.
         num_children: A live view of the number of children on disk of each key that has any.
-        num_tails: A live view of how many children of a prefix's key begin a tail, among its first 256.
+        num_tails: A live view of how many sliding windows or recurrent states of a hybrid model (tails) are attached to each key.
+            Only a key's first 256 children are examined.
     """
 
     def __init__(
@@ -74,7 +76,7 @@ class DiskIndex:
     ) -> None:
         self.journal = Journal()
         self.on_remove: Callable[[Record], None] = lambda record: None
-        """Called with each record that is evicted or forgotten."""
+        """A callback that receives each record that is evicted or deleted from the index."""
         self.slots = RecordTable(slots)
         self.reported = ReportedKeys(self.slots)
         self._find = self.slots.find
@@ -127,21 +129,21 @@ class DiskIndex:
                 self._blocks[tenant] += int(np.count_nonzero(rows[slots, TENANT] == np.uint64(tenant)))
 
     def add_slots(self, slots: Iterable[int] | Slots) -> None:
-        """Make newly allocated slots available, unless they have a record."""
+        """Add slots for which the disk files now have space to the free list, except those that already hold a block."""
         self._free.add_all(self.slots.select_empty(slots if isinstance(slots, np.ndarray) else np.fromiter(slots, np.int64)))
 
     def lock(self, slot: int) -> None:
-        """Keep a slot from being reused while it is written, even if its block is forgotten."""
+        """Keep a slot from being reused while it is written, even if its block is deleted meanwhile."""
         self._locked.add(slot)
 
     def unlock(self, slot: int) -> None:
-        """Allow a slot to be reused after its write has ended, and free it if its block was forgotten meanwhile."""
+        """Allow a slot to be reused after its write has ended, and free it if its block was deleted meanwhile."""
         self._locked.remove(slot)
         if not self.slots.is_used(slot):
             self._free_slot(slot)
 
     def set_checksum(self, record: Record, checksum: int) -> Record:
-        """Replace a current record with one that has ``checksum``, and return that."""
+        """Set the block checksum of a record that is still in the index, and return the updated record."""
         self._words[record.slot, CHECKSUM] = checksum
         return Record(record.slot, record.key, record.parent, checksum, record.turn, record.tenant)
 
@@ -171,7 +173,10 @@ class DiskIndex:
         return self._victims.get_ranks(slots)
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return one of ``slots`` for each point at which prefixes branch: that of the first of a block's several children."""
+        """Return those of ``slots`` whose block is the first of its parent's several children.
+
+        That is one slot for each point where prefixes branch.
+        """
         return self._children.select_forks(slots[has_parent(self.slots.rows[slots])])
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[Record, ...]:
@@ -185,7 +190,7 @@ class DiskIndex:
         return tuple(found)
 
     def use(self, key: BlockKey) -> bool:
-        """Record that a block has entered memory, and return whether it is on disk."""
+        """Tell the disk's eviction policy that a block has entered host memory, and return whether the block is on disk."""
         self._victims.use(key, slot := self._find(key))
         return slot != NONE
 
@@ -207,9 +212,10 @@ class DiskIndex:
     ) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
-        Returns None if the block is not new, if only its own ancestors could be evicted, or if the tenant is at its quota and
-        the parent is not on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError
-        if the slot that is needed is locked. Unless ``is_backdated``, the record's stamp is raised above all earlier ones.
+        Returns None if the block is not new, if only its own ancestors could be evicted, or if the tenant is at its quota and the
+        parent is not on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError if
+        the block to evict is still being written. The record gets the timestamp ``stamp``, which is raised above those of all
+        earlier records unless ``is_backdated`` is set.
         """
         # A disk record stores "no parent" as a key of zeros, so a parent with that key counts as none.
         parent = None if block.parent == _NO_PARENT else block.parent
@@ -280,7 +286,10 @@ class DiskIndex:
         _require(self._blocks == {tenant: usage[tenant] for tenant in self._quotas}, "tenant usage must match the records")
 
     def _choose_victim(self, tenant: int | None, spared: int) -> int | None:
-        """Return the slot to evict, which is not ``spared``. Raises SlotBusyError if it is locked."""
+        """Return the disk slot to evict next, other than the slot ``spared``.
+
+        Raises SlotBusyError if it is still being written.
+        """
         slot = self._victims.choose(tenant)
         if slot == spared:
             self._victims.remove_leaf(spared)
@@ -327,7 +336,10 @@ class DiskIndex:
 
 
 class _Counts(Mapping[BlockKey, int]):
-    """A view of how many children, or window and state blocks, follow each key on disk. Iterating visits all slots."""
+    """Maps each key to its number of child blocks on disk. Iterating visits all slots.
+
+    If ``tails_only`` is set, only children that start a hybrid model's sliding window or recurrent state count.
+    """
 
     def __init__(self, table: RecordTable, children: Children, *, tails_only: bool) -> None:
         self._table = table

@@ -14,14 +14,16 @@ from kvferry.kvstore.disk.rows import KEY, PARENT, Mask, Rows, Slots
 __all__ = ["MAX_SLOTS", "NONE", "Children", "KeyTable"]
 
 MAX_SLOTS = 1_000_000_000
-"""Positions in a table must fit in 31 bits."""
+"""The maximum number of disk slots. A hash table has two positions per slot, and a position must fit in 31 bits."""
 
 NONE = -1
 """Stands for a missing slot."""
 
 
 class KeyTable:
-    """Maps the key that starts at ``column`` of each row to one slot, by linear probing in a table that is at most half full.
+    """A hash table from block keys to disk slots, with linear probing and a load of at most one half.
+
+    ``rows`` has one index record per slot, and the table reads a slot's key from its row, starting at ``column``.
 
     A row must not change while its slot is in the table. :meth:`find` may run while another thread inserts.
     """
@@ -61,7 +63,10 @@ class KeyTable:
         cells[gap] = 0
 
     def insert_all(self, slots: Slots) -> tuple[Slots, Slots]:
-        """Insert one slot for each key that is not in the table. Return the duplicate slots and their keys' table positions."""
+        """Insert disk slots into the hash table under their records' keys, skipping those whose key is already there.
+
+        Return the skipped slots, and the table position of each one's key.
+        """
         low = self._low[slots]
         high = self._high[slots]
         positions = self._hash(low, high)
@@ -131,7 +136,9 @@ class KeyTable:
 
 
 class Children:
-    """Lists the slots that name a key as their parent. The parent itself need not be on disk.
+    """Maps a block's key to the disk slots of its children, the blocks that directly follow it in a prefix.
+
+    The parent itself need not be on disk.
 
     A table gives the first child, and siblings form a doubly linked list.
     """
@@ -180,7 +187,7 @@ class Children:
         return -self._previous[first]
 
     def add_all(self, slots: Slots) -> None:
-        """Add slots whose records have a parent."""
+        """Add each of the disk ``slots`` to its parent block's list of children. Every slot's record must have a parent key."""
         following, previous = self._links
         following[slots] = NONE
         previous[slots] = -1
@@ -203,7 +210,7 @@ class Children:
         previous[firsts] -= counts
 
     def select_leaves(self, slots: Slots) -> Slots:
-        """Return those of the ascending ``slots``, which hold records, that have no child."""
+        """Return those of the disk ``slots`` whose blocks have no child. ``slots`` must be in ascending order, and all in use."""
         rows = self._rows
         blocks = slots[:-1]
         successors = slots[1:]
@@ -215,7 +222,7 @@ class Children:
         return slots[np.flatnonzero(self._first.find_all(rows[slots, KEY : KEY + 2]) == NONE)]
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return those of ``slots``, whose records have a parent, that are the first of several children."""
+        """Return those of the disk ``slots`` whose block is the first of several siblings. Every block must have a parent."""
         return slots[self._links[1][slots] < -1]
 
 

@@ -1,7 +1,7 @@
 """Learns how long the disk should keep each class of blocks after they leave memory. Pure (no I/O).
 
-The classes are those of the pool's adaptive policy. Time is counted in uses of the disk's index, not in seconds, so a lifetime
-that was granted in a quiet hour ends sooner in a busy one.
+A *class* is a group of blocks with a similar history of use, as assigned by the pool's adaptive eviction policy. Time is counted
+in uses of the disk's index, not in seconds, so a lifetime that was granted in a quiet hour ends sooner in a busy one.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 
 __all__ = ["Lifetimes"]
 
-# The reuse model samples about this many of a full disk's keys. A small disk is sampled too, because neighboring blocks are
-# reused together.
+# The model that predicts block reuse learns from a sample of at most about _MAX_SAMPLED of a full disk's keys. Even on a small
+# disk it takes only the fraction _MAX_RATE, because neighboring blocks are reused together and add little information.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
 # The reuse model learns from this many disks' worth of recent keys, within fixed bounds.
@@ -28,16 +28,18 @@ _MIN_FIT_INTERVAL = 128  # The minimum number of sampled keys between two fits.
 # The disk counts time in block uses, but the reuse model expects seconds. One use per disk slot equals this many seconds.
 _MODEL_SECONDS_PER_DISK = 64.0
 _MAX_USES_PER_SLOT = 32
-# Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs where the
-# classes hardly differ.
+# Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs when all
+# kinds of blocks are reused about equally.
 _SHRINKAGE = 0.5
 
 
 class Lifetimes:
-    """Predicts how long a disk of ``num_slots`` slots should keep each block. ``num_mirrored`` of them are also in memory.
+    """Predicts how long a disk of ``num_slots`` slots should keep each block.
+
+    ``num_mirrored`` of its blocks are also in host memory.
 
     Attributes:
-        max_lifetime: No class has a longer one.
+        max_lifetime: The upper bound on a predicted lifetime. Lifetimes are counted in block uses, not in seconds.
     """
 
     def __init__(self, class_shape: tuple[int, ...], num_slots: int, num_mirrored: int) -> None:
@@ -48,12 +50,13 @@ class Lifetimes:
         self._window = min(max(_WINDOW_DISKS * self._room, _MIN_WINDOW), _MAX_WINDOW)
         self._model = ReuseModel(class_shape, self._window)
         self._seconds_per_use = _MODEL_SECONDS_PER_DISK / num_slots
-        # For each sampled key that has left memory, its release number in the reuse model and the time at which it left.
+        # For each sampled key that was evicted from memory, the ID of that event in the reuse model and its time. A later reuse
+        # of the key is credited to that event.
         self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()
         self._lifetimes = [0] * math.prod(class_shape)
 
     def begin(self, key: BlockKey, class_: int, now: int) -> int:
-        """Record that a block has left memory, and return its lifetime."""
+        """Record that a block was evicted from memory, and return how long the disk should keep it, counted in block uses."""
         if crc32(key) < self._max_hash:
             release = self._model.add_release(class_, now * self._seconds_per_use)
             self._waiting[key] = release, now

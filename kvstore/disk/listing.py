@@ -16,7 +16,7 @@ _MAX_RANKED_PREFIXES = 1 << 14
 
 
 def list_by_value(disk: DiskIndex, max_keys: int) -> Iterator[list[BlockKey]]:
-    """Yield batches, possibly empty, that include each block that stays on the disk meanwhile.
+    """Yield the keys on a disk in batches, which may be empty. Every block that stays on disk during the listing is included.
 
     The prefixes that the disk would evict last come first. Each comes whole, because a lookup stops at the first missing block.
     """
@@ -40,7 +40,10 @@ def list_by_value(disk: DiskIndex, max_keys: int) -> Iterator[list[BlockKey]]:
 
 
 def _rank_leaves(disk: DiskIndex) -> Generator[list[BlockKey], None, list[int]]:
-    """Return the slots of the most valuable leaves, best first. It yields an empty batch between two steps."""
+    """Return the slots of the prefixes' last blocks that the disk would evict last, in that order.
+
+    This generator yields an empty batch after each chunk of slots, so that the caller can do other work.
+    """
     best: Slots = np.zeros(0, np.int64)
     for start in disk.slots.list_chunks():
         if start:

@@ -1,4 +1,7 @@
-"""Fills the index of a disk tier from its files, in two steps. Both run on a thread, and raise OSError if a disk fails."""
+"""Fills the in-memory index of a disk tier from its files: first for lookups, and then for writes and evictions.
+
+Both steps run on a thread, and raise OSError if a disk fails.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,10 @@ _MAX_ERASED = 1024  # The maximum number of index records to erase in one call.
 
 
 def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], bool]) -> None:
-    """Load the records into an index without free slots, for as long as it ``is_wanted``. Each can be looked up at once.
+    """Load the disk's records into a new ``index``, which must have no free slots yet. Stop if ``is_wanted`` returns False.
 
-    Until this returns, a key may lead to an older one of several records.
+    A record can be looked up as soon as it is loaded. If a key has several records, a lookup may find an older one until this
+    returns.
     """
     for slots, rows in files.scan():
         if not is_wanted():

@@ -99,11 +99,11 @@ class RecordTable(Sequence[Record | None]):
         return older
 
     def list_used(self, start: int, count: int | None = None) -> Slots:
-        """Return those of the ``count`` slots from ``start`` on that have a record. By default, it looks at one chunk."""
+        """Return those of the ``count`` slots from ``start`` on that have a record. ``count`` defaults to CHUNK_SLOTS."""
         return np.flatnonzero(self._is_used[start : start + (count or CHUNK_SLOTS)]) + start
 
     def list_chunks(self) -> range:
-        """Return the first slot of each chunk."""
+        """Split the disk slots into chunks of CHUNK_SLOTS for batch processing, and return the first slot of each."""
         return range(0, len(self), CHUNK_SLOTS)
 
     def select_empty(self, slots: Slots) -> Slots:

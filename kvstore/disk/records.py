@@ -1,4 +1,6 @@
-"""Format of the disk tier's index file. Object runs use the same records. See docs/reference/compatibility.md before changing it.
+"""Format of the disk tier's index file.
+
+Objects in the object store use the same records. See docs/reference/compatibility.md before changing it.
 
 The file starts with a 4 KiB JSON header that holds the format version, fingerprint and layout. One fixed-size record per slot
 follows. Each record ends with its own checksum, so a torn record reads as an empty slot.
@@ -53,7 +55,8 @@ class Record:
     Attributes:
         parent: Key of the preceding block, as reported by the pool's journal.
         checksum: XXH3-64 of the block's bytes.
-        turn: Increases with every block written. It is a stamp of the fleet's clock, and in earlier releases a counter.
+        turn: When the block was written, in nanoseconds on the clock that all sidecars share. Earlier kvferry releases store a
+            counter instead, which increases with every block written.
         tenant: ID of the block's namespace, from :func:`tenant_of`.
     """
 
@@ -70,7 +73,7 @@ class Record:
         return content + _SEAL.pack(xxhash.xxh3_64_intdigest(content))
 
     def pack_into(self, buffer: memoryview, offset: int) -> None:
-        """Write the record without its own checksum."""
+        """Serialize the record into ``buffer``, without the trailing checksum that protects a record in the index file."""
         _CONTENT.pack_into(buffer, offset, self.key, self.parent or _NO_PARENT, self.checksum, self.turn, self.tenant)
 
     @staticmethod
@@ -107,7 +110,10 @@ def describe(layout: Layout, fingerprint: Fingerprint) -> bytes:
 
 
 def make_header(description: bytes) -> bytes:
-    """Fit the result of :func:`describe` into DESCRIPTION_BYTES. Long values, such as LongRoPE factors, are hashed if needed."""
+    """Fit the JSON description of a model and KV layout into the index file's 4 KiB header.
+
+    Long values, such as LongRoPE factors, are hashed if needed.
+    """
     if len(description) <= DESCRIPTION_BYTES:
         return description
     parts = json.loads(description)
@@ -119,7 +125,7 @@ def make_header(description: bytes) -> bytes:
 
 
 def is_header(header: bytes) -> bool:
-    """Return whether ``header`` describes a format, as opposed to being corrupt."""
+    """Return whether an index file's ``header`` is JSON with a model fingerprint and a layout, as opposed to being corrupt."""
     return bool(_flatten(header))
 
 

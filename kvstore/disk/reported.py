@@ -14,10 +14,12 @@ __all__ = ["ReportedKeys"]
 
 
 class ReportedKeys:
-    """A compact set of keys. A key that is on disk takes one flag for its slot in ``table``, and only the rest are stored.
+    """The set of block keys that a node has reported to the cluster directory.
+
+    To save memory, a key that is on disk is represented by a flag (mark) on its slot in ``table``.
 
     Attributes:
-        unmarked: The stored keys, as an ordered set.
+        unmarked: The keys that have no such flag and are kept in full, in insertion order.
         num_resets: How often :meth:`clear` was called.
     """
 
@@ -35,7 +37,7 @@ class ReportedKeys:
         return key in self.unmarked or bool(self._num_marked and (slot := self._table.find(key)) != NONE and self._marks[slot])
 
     def add(self, key: BlockKey) -> None:
-        """Add a key. Adding it again once it is on disk frees its memory."""
+        """Add a key to the set. If it is added again once its block is on disk, a one-byte flag replaces the copy of the key."""
         if not len(self._marks) or (slot := self._table.find(key)) == NONE:
             self.unmarked.put(key)
         elif not self._marks[slot]:
@@ -55,9 +57,9 @@ class ReportedKeys:
         self.num_resets += 1
 
     def unmark(self, record: Record) -> None:
-        """Handle the removal of a disk slot's record.
+        """Keep a key in the set of reported keys although its block is leaving the disk.
 
-        If its key is in the set, keep the key itself instead of the slot's flag.
+        If a flag on the block's disk slot stood for the key, the flag is cleared and the key is kept in full.
         """
         if self._marks[record.slot]:
             self._marks[record.slot] = False

@@ -18,7 +18,10 @@ __all__ = ["erase_root"]
 
 
 def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[BlockKey]:
-    """Durably erase ``key`` from a format's index, and return the keys of its other records without a parent. Raises OSError."""
+    """Durably erase ``key``, a block without a parent, from the index file for the model and layout in ``description``.
+
+    Return the keys of the file's other blocks without a parent. Raises OSError.
+    """
     if (folder := find_format(directory, description)) is None:
         return ()
     erased: list[int] = []

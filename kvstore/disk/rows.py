@@ -44,7 +44,8 @@ ROW_BYTES = 8 * ROW_WORDS
 CHUNK_SLOTS = 1 << 15
 """Number of records that are processed at a time. Their temporary arrays fit in a CPU's cache."""
 
-# From the XXH3 specification: the start of the default secret, and the pairs of input words that it mixes for 56 bytes.
+# These constants from the XXH3 specification let NumPy compute the checksums of 56-byte index records. They are the start of the
+# default secret, and the first index of each pair of input words that XXH3 mixes.
 _SECRET = np.frombuffer(
     bytes.fromhex(
         "b8fe6c3923a44bbe7c01812cf721ad1cded46de9839097db7240a4a4b7b3671f"

@@ -1,4 +1,7 @@
-"""Searches of a disk index for ``kvferry blocks`` and for listing values. Each takes a chunk of used slots, and about 1 ms."""
+"""Searches of a disk index for ``kvferry blocks`` and for listing values.
+
+Each call searches one chunk of occupied disk slots, in about 1 ms.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +27,17 @@ class KeyPattern:
 
     @classmethod
     def starting_with(cls, digits: str) -> KeyPattern | None:
-        """Select by leading hex digits. Returns None if no key can start with them."""
+        """Return the pattern of the block keys that start with these hex ``digits``, or None if no key can start with them."""
         if not re.fullmatch("[0-9a-f]{1,32}", digits):
             return None
         return cls(*(bytes.fromhex(digits.ljust(2 * KEY_BYTES, fill)) for fill in "0f"))
 
     @classmethod
     def marked_by(cls, mark: Callable[[BlockKey], BlockKey]) -> KeyPattern:
-        """Return the pattern of the keys that carry a marker, given the function ``mark`` that writes it into a key."""
+        """Return the pattern that matches every key which ``mark`` can return.
+
+        ``mark`` overwrites some bytes of a key with constants.
+        """
         return cls(mark(BlockKey(bytes(KEY_BYTES))), mark(BlockKey(b"\xff" * KEY_BYTES)))
 
     def match(self, rows: Rows, slots: Slots, column: int = KEY) -> Mask:
@@ -56,8 +62,8 @@ def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
 def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:
     """Select the disk blocks that mark where a stored prefix may end.
 
-    They are the blocks without children, the first blocks of windows and states, and with ``shared`` the points where prefixes
-    branch.
+    They are the blocks without children, the first blocks of hybrid models' sliding windows and recurrent states, and, if
+    ``shared`` is set, one block after each point where prefixes branch.
     """
     rows = index.slots.rows
     leaves = index.select_leaves(slots)

@@ -16,7 +16,9 @@ _MAX_RECENT = 4
 
 
 class SlotQueues:
-    """Queues numbered from 1. Every slot has a rank, and is in at most one queue. The lowest rank comes first.
+    """Priority queues of disk slots for eviction, numbered from 1.
+
+    Every slot has a priority, called its *rank*, and is in at most one queue. The lowest rank comes first.
 
     Each queue knows the lowest rank in every group of about sqrt(slots) slots. An operation scans at most one group and those
     minima, which takes NumPy microseconds. The slots that were pushed last stay out of the minima, so writing or evicting a
@@ -96,7 +98,10 @@ class SlotQueues:
         return slots[np.flatnonzero(self._queues[slots] != NO_QUEUE)]
 
     def _mask_group(self, group: int, queue: int) -> Slots:
-        """Return the priorities of one group of slots, with _NO_RANK for those pushed recently or not in ``queue``."""
+        """Return the eviction priorities of one group of consecutive disk slots, for finding the group's minimum.
+
+        Slots that are not in ``queue``, or were pushed recently and are tracked separately, get the maximum value _NO_RANK.
+        """
         slots = slice(group << self._shift, (group + 1) << self._shift)
         ranks = np.where(self._queues[slots] == queue, self._ranks[slots], _NO_RANK)
         for slot in self._recent[queue]:

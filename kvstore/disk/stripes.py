@@ -1,4 +1,4 @@
-"""One format's files in several directories, as one array of slots.
+"""Presents the disk files of one model and KV layout in several directories as one array of block slots.
 
 Slot numbers alternate between the directories in stripes, so that consecutive batches go to different drives. The numbering
 exists only in memory: each directory is a complete tier, and may be opened alone or beside any others.
@@ -24,7 +24,8 @@ __all__ = ["DirectoryError", "Drive", "StripedFiles"]
 
 T = TypeVar("T")
 
-# The active format grows in steps, each of which takes this fraction of a directory from inactive formats, up to the limit.
+# The current model's files grow in steps, at the expense of earlier models' files. Each step takes this fraction of a directory's
+# space, but at most _MAX_GROWTH_BYTES.
 _GROWTH_FRACTION = 1 / 64
 _MAX_GROWTH_BYTES = 256 << 20
 
@@ -41,28 +42,30 @@ class Drive:
     """Runs the I/O of one disk directory. This base class runs it on the calling thread, without a timeout."""
 
     def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
-        """Return the result of ``work``.
+        """Run the I/O function ``work`` for this drive and return its result. A subclass may give up with a TimeoutError.
 
         Args:
             is_slow: The work may take a healthy drive many seconds, as allocating a large file does.
-            undo: Gets the result instead, if that comes after a TimeoutError.
+            undo: Called with the result if ``work`` finishes after the timeout, for example to close a file that it opened.
         """
         return work()
 
     def close(self, close: Callable[[], object]) -> None:
-        """Call ``close`` once no earlier work is left, and ignore its OSError."""
+        """Call the clean-up function ``close`` once this drive's pending I/O has finished, and ignore its OSError."""
         with contextlib.suppress(OSError):
             close()
 
 
 class StripedFiles:
-    """Has the methods of ``DiskFiles``, for ``nbytes`` in each of the locked ``directories``. They raise DirectoryError.
+    """Reads and writes blocks that are striped over ``directories``, using ``nbytes`` in each. The caller must have locked them.
 
-    After one of ``drives`` has timed out, every call fails, because the work that was left behind may still fill its buffer.
+    Methods raise DirectoryError if a disk fails. After one of ``drives`` has timed out, every call fails, because the abandoned
+    I/O may still write into its buffer.
 
     Attributes:
-        slots: Number of slots once no inactive format is left. Until then, only :meth:`list_allocated` ones may be used.
-        paths: The format's directory within each of ``directories``.
+        slots: The number of block slots once the files of earlier models have given up all their space. Until then, only the
+            slots that :meth:`list_allocated` returns may be used.
+        paths: Where the current model's files are, within each of ``directories``.
     """
 
     def __init__(
@@ -184,7 +187,7 @@ class StripedFiles:
         return failed
 
     def _run(self, number: int, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
-        """Run work on the directory with this index."""
+        """Run the I/O function ``work`` on the drive of ``directories[number]``, and raise its OSError as a DirectoryError."""
         if self._timeout is not None:
             raise DirectoryError(*self._timeout)
         try:

@@ -34,7 +34,8 @@ class Tiers:
     """A single-reader change feed in which a block is stored as long as it is in the pool or on disk.
 
     Attributes:
-        is_listing: Clear this while the reader cannot pass on the blocks that were already on disk, so that they do not pile up.
+        is_listing: Whether the feed goes on listing the blocks that were on disk before it started. A reader sets it to False
+            while it cannot forward keys, so that they do not pile up in its memory.
     """
 
     def __init__(self, pool: Pool, disk: DiskIndex) -> None:
@@ -47,7 +48,7 @@ class Tiers:
         self._num_resets: int | None = disk.reported.num_resets
 
     def from_now(self) -> Tiers:
-        """Return a feed for another reader that starts at ``position`` and skips the blocks already stored."""
+        """Return a new change feed that reports only future changes. Its reader must start at the current :attr:`position`."""
         reader = Tiers(self.pool, self.disk)
         reader._position = self.disk.journal.position
         reader._num_resets = None
@@ -65,13 +66,14 @@ class Tiers:
     def changes(self, position: int) -> Changes:
         """Return the changes in both tiers since the pool's journal ``position``.
 
-        After a resync, or once ``disk.reported`` was cleared, blocks already on disk arrive in one batch per call, so that a
-        large disk does not stall the event loop. An event may repeat, but it always reflects the current state.
+        If the reader has fallen behind a journal, or the set of keys reported to the directory was cleared, all blocks on disk
+        are listed again. They arrive in one batch per call, so that a large disk does not stall the event loop. An event may
+        repeat, but it always reflects the current state.
         """
         return self._merge(self.pool.changes, position, sys.maxsize)
 
     def read_changes(self, position: int, max_events: int) -> Changes:
-        """Like :meth:`changes`, but read about ``max_events`` of each journal."""
+        """Return the blocks stored in and removed from memory and disk since ``position``, about ``max_events`` per tier."""
         return self._merge(lambda start: self.pool.read_changes(start, max_events), position, max_events)
 
     def _merge(self, read_pool: Callable[[int], Changes], position: int, max_events: int) -> Changes:

@@ -17,20 +17,21 @@ __all__ = ["Victims"]
 # A block's eviction rank has its protection level in the high bits, and its last use plus its lifetime in the low bits.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
-# This shift makes a record's nanosecond timestamp fit into a rank. Earlier releases' records have small counters instead.
+# A record's nanosecond timestamp is shifted right by this many bits to fit into the time field of an eviction priority. Records
+# of earlier kvferry releases have small counters instead, which are not shifted.
 _STAMP_SHIFT = 5
 _SHARED = 1  # The eviction queue that all tenants without a quota share.
 
 
 class Victims:
-    """Chooses the next block to evict from disk: the least protected leaf whose lifetime ends first.
+    """Chooses the next block to evict from disk, among the blocks without children (leaves).
 
-    ``limited`` lists the tenants that have a quota.
+    Ordinary blocks go before retained ones, and those before pinned ones. Within each level, the block whose predicted lifetime
+    ends first is chosen, or the least recently used one if the predictor ``lifetimes`` is None. A block that is also in memory
+    gets the maximum lifetime, because it would not be written to disk again when it leaves memory.
 
-    Without ``lifetimes``, that is the least recently used one. With them, a block has the longest lifetime while it is also in
-    memory, because it would not be written again when it leaves.
-
-    The index tells it which slots are leaves, so a policy cannot evict a block before its children.
+    The disk index reports which slots are leaves, so no block is evicted before its children. ``limited`` lists the tenants that
+    have a quota.
     """
 
     def __init__(self, num_slots: int, limited: Iterable[int], lifetimes: Lifetimes | None = None) -> None:
@@ -42,7 +43,10 @@ class Victims:
         self._time = 0
 
     def load(self, rows: Rows, slots: Slots, leaves: Slots) -> None:
-        """Add the blocks that were found in ``slots`` of ``rows``. They count as used when they were written."""
+        """Add the blocks that were on disk at start-up to the eviction order, with their write time as their last use.
+
+        ``rows`` are the index records, ``slots`` the occupied slots, and ``leaves`` those of them whose blocks have no children.
+        """
         turns = rows[slots, TURN]
         times = np.where(turns > _TIME_MASK // 2, turns >> np.uint64(_STAMP_SHIFT), turns).astype(np.int64)
         self._leaves.load(slots, times)
@@ -59,13 +63,16 @@ class Victims:
         self._leaves.ranks[slot] = level << _LEVEL_SHIFT | self._time + self._max_lifetime
 
     def use(self, key: BlockKey, slot: int) -> None:
-        """Record that a block enters memory. ``slot`` is NONE if the disk does not have it."""
+        """Postpone a block's eviction from disk, because it is entering host memory. ``slot`` is NONE if it is not on disk."""
         if self._lifetimes:
             self._lifetimes.end(key, self._time)
         self._renew(slot, self._max_lifetime)
 
     def release(self, key: BlockKey, slot: int, class_: int) -> None:
-        """Record that a block of this class has left memory. ``slot`` is NONE if the disk does not have it."""
+        """Set how long the disk keeps a block that was evicted from memory, from the reuse that is predicted for its ``class_``.
+
+        ``slot`` is NONE if the block is not on disk.
+        """
         self._renew(slot, self._lifetimes.begin(key, class_, self._time) if self._lifetimes else 0)
 
     def set_level(self, slot: int, level: int) -> None:
