@@ -33,9 +33,11 @@ class Gdsf(Policy):
         self._cost_per_position = block_tokens / _BREAK_EVEN_TOKENS
         self._sequences: dict[Block, int] = {}
         self._counter = count()
-        self._heap: list[tuple[float, int, Block]] = []  # An entry with an outdated sequence number is stale.
+        # A heap of (priority, sequence number, block). Eviction skips an entry whose number is no longer the block's current one.
+        self._heap: list[tuple[float, int, Block]] = []
         self._clock = 0.0
-        # Highest child priority by parent key, since a parent may be released later. Entries below the clock are obsolete.
+        # For each parent key, the highest priority among its children, which the parent inherits if it is released later. Entries
+        # below GDSF's aging clock have no effect, and are pruned.
         self._child_priority: dict[BlockKey | None, float] = {}
         self._prune_threshold = 64
 

@@ -14,7 +14,7 @@ __all__ = ["Lru"]
 
 
 class Lru(Policy):
-    """Evicts blocks in the order of their latest release."""
+    """Evicts first the block that has gone longest since a request last released it."""
 
     def __init__(self) -> None:
         self._added: OrderedDict[Block, float] = OrderedDict()

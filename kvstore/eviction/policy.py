@@ -19,10 +19,10 @@ class Policy(ABC):
     """Decides the eviction order of cached blocks that are not pinned.
 
     A block must never be evicted before its descendants. Using a block also uses its ancestors, so the pool guarantees that
-    ancestors have at least the block's ``uses`` and are added after it.
+    ancestors have at least the block's hit count (``uses``) and become evictable after it.
 
-    The built-in policies hand their queues to the native core (:meth:`delegate`). For any other, including their subclasses, the
-    pool keeps a Python object per block.
+    The built-in policies hand their queues to the native core (:meth:`delegate`). For a custom policy, even a subclass of a
+    built-in one, the pool keeps a Python object per block.
 
     Attributes:
         class_shape: For a policy that learns, the number of values of each feature by which it classifies blocks.
@@ -37,7 +37,10 @@ class Policy(ABC):
 
     @abstractmethod
     def remove(self, blocks: Iterable[Block]) -> None:
-        """Stop tracking blocks that were acquired, pinned or explicitly evicted. Call before their ``uses`` change."""
+        """Stop tracking blocks that were acquired, pinned or explicitly evicted.
+
+        Call this before their hit counts (``uses``) change, because a policy may use those to find their queue.
+        """
 
     @abstractmethod
     def evict(self, count: int) -> list[Block]:
@@ -51,27 +54,39 @@ class Policy(ABC):
         """Receive the current time, which the pool reports before it removes or evicts blocks."""
 
     def spare_latest(self, num_blocks: int) -> None:  # noqa: B027 - optional
-        """Ask that a block stay while ``num_blocks`` others are evicted, so that a lower tier can copy it first.
+        """Ask the policy to keep each new block until ``num_blocks`` others have been evicted, so that a lower tier can copy it.
 
-        Only a policy that may evict the latest blocks first needs to act on this. The largest request counts.
+        Only a policy that may evict the newest blocks first needs to act on this. After several calls, the largest ``num_blocks``
+        applies.
         """
 
     def count_miss(self, keys: Sequence[BlockKey], num_found: int) -> None:  # noqa: B027 - optional
-        """Record a lookup that found only the first ``num_found`` of its keys. The missed blocks may never be stored again."""
+        """Record a lookup that found only the first ``num_found`` of its keys.
+
+        A policy that learns needs this call, because it would otherwise never see the demand for missed blocks that are not
+        stored again.
+        """
 
     def expect_values(self) -> None:  # noqa: B027 - optional
         """Record that the pool is storing a value: a chain of blocks that is useless unless it is whole."""
 
     def find_class(self, key: BlockKey) -> int:
-        """Return the class of a block that is cached or was evicted recently, as a flat index into ``class_shape``."""
+        """Return the reuse class (a group with a similar history of use) of a block that is cached or was evicted recently.
+
+        The class is a flat index into an array of shape ``class_shape``.
+        """
         return 0
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        """Return the class and the release time of each of these evictable blocks, for :meth:`estimate_values`."""
+        """Return each evictable block's reuse class and time of last use, from which the policy computes its eviction score."""
         return [0] * len(blocks), [block.let_go for block in blocks]
 
     def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return positive numbers that order blocks, even evicted ones, about as the policy would now. The lowest goes first."""
+        """Return a positive eviction score for each block, given its reuse class and time of last use.
+
+        The policy would now evict roughly in ascending order of score. The blocks need not be cached, so this can simulate pools
+        of other sizes.
+        """
         return times + 1
 
     def expire(self, now: float) -> list[Block]:

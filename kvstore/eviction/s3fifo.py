@@ -4,8 +4,9 @@ Based on "FIFO queues are all you need for cache eviction" (SOSP 2023). New bloc
 its head without a hit is evicted, and its key moves to the *ghost* queue. Blocks with a hit, or whose key is in the ghost queue,
 enter the *main* queue, where each hit (up to three) earns one pass through the queue.
 
-There are two differences from the paper. A held block is in no queue and re-enters at the tail when released. The main queue
-evicts only blocks that are older than everything in the small queue, so no block is evicted before its descendants.
+There are two differences from the paper. A block that a request is using is in no queue and re-enters at the tail when released.
+The main queue evicts only blocks that are older than everything in the small queue, so no block is evicted before its
+descendants.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _SMALL_FRACTION = 0.5
 
 
 class S3Fifo(Policy):
-    """S3-FIFO policy for a pool of ``blocks`` blocks. A block is in the main queue exactly when its ``uses`` is nonzero."""
+    """S3-FIFO policy for a pool of ``blocks`` blocks.
+
+    A block is in the main queue exactly when its hit count (``uses``) is nonzero.
+    """
 
     def __init__(self, blocks: int) -> None:
         self._small: OrderedDict[Block, int] = OrderedDict()  # Both queues map each block to its insertion sequence number.
@@ -43,7 +47,7 @@ class S3Fifo(Policy):
         small = self._small
         main = self._main
         ghosts = self._ghosts
-        min_uses = 0  # A parent must have at least as many uses as its child.
+        min_uses = 0  # A parent block gets at least its child's hit count, so that it is not evicted before the child.
         for block in blocks:
             if block.uses < min_uses:
                 block.uses = min_uses

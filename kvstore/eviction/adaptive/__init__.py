@@ -4,7 +4,8 @@
 blocks that promise the fewest hits per second of memory. ``guard`` falls back to LRU while that does better.
 
 A *visit* is one use of consecutive blocks, and a *run* is the blocks of a visit that are still cached. A *class* groups visits by
-their kind, number of turns, pause and length. A *hazard* is the chance of reuse at a given age. Read ``policy.py`` first.
+their kind (such as new or reused blocks), the conversation's number of turns, the pause between turns, and the number of blocks.
+A *hazard* is the chance of reuse at a given age. Read ``policy.py`` first.
 """
 
 from kvferry.kvstore.eviction.adaptive.policy import Adaptive

@@ -1,7 +1,8 @@
-"""Compares the policy's hits with those that LRU would have had, and says when to evict like LRU. Pure (no I/O).
+"""Compares the adaptive policy's cache hits with those that LRU would have had, and says when to fall back to LRU.
 
-The model can be wrong for long: traffic changes, or depends on something that no class shows. LRU would hit a block if fewer
-distinct blocks were released after it than the pool can cache. Those are counted per *epoch* of consecutive visits.
+The learned reuse model can be wrong for a long time, if traffic changes or depends on something that the model does not observe.
+LRU would hit a block if fewer distinct blocks have been used since than the pool can cache. To estimate that number cheaply,
+blocks are counted per *epoch*, a group of consecutive *visits* (uses of a prefix). Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ _EPOCHS_PER_POOL = 64
 # _MAX_DEBT. The policy's past gains can offset at most _MAX_CREDIT.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
-# The deficit against LRU shrinks by these fractions of LRU's hits and of the released blocks, so that the learned policy is
-# eventually tried again.
+# The number of hits by which the learned policy lags behind LRU is reduced by these amounts for each LRU hit and for each block
+# that a request releases. After a fallback to LRU, the learned policy is thus eventually tried again.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
-# If clients do not store again what they have missed, one wrong eviction costs every later hit, and LRU could not repair it by
-# taking over. So LRU applies until the first block is replaced, and while the missed blocks exceed twice the replaced ones by
-# this fraction of the pool.
+# If clients do not store a block again after missing it, one wrong eviction loses all later hits on it, and falling back to LRU
+# would come too late. So the pool evicts in LRU order until some evicted block has been stored again (replaced). It also does so
+# while missed blocks outnumber twice the replaced ones by more than this fraction of the pool.
 _MAX_UNREPLACED = 0.25
 
 
@@ -27,15 +28,16 @@ class LruGuard:
     """Estimates the hits that LRU would get in a pool of ``num_blocks`` blocks. Visits (uses) are numbered consecutively.
 
     Attributes:
-        num_cached: How many blocks the pool currently leaves to the policy.
+        num_cached: The current number of evictable blocks in the pool, which is the capacity of the simulated LRU cache.
     """
 
     def __init__(self, num_blocks: int) -> None:
         self.num_cached = num_blocks
         self._size = num_blocks
         self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
-        self._starts = [0]  # The number of the first visit in each epoch, which is a group of consecutive visits.
-        self._counts = [0]  # For each epoch, the number of blocks that were last used in it.
+        # Uses of prefixes (visits) are numbered, and grouped into consecutive epochs. This has each epoch's first visit number.
+        self._starts = [0]
+        self._counts = [0]  # For each group of consecutive prefix uses (epoch), the number of blocks whose latest use is in it.
         self._end = 1
         self._debt = 0.0
         self._num_unreplaced = 0
@@ -75,7 +77,10 @@ class LruGuard:
             self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
 
     def count_reuse(self, visit: int, num_blocks: int, *, is_hit: bool) -> None:
-        """Update how far the policy's hits lag behind LRU's, when a request wants blocks that were last used in ``visit``."""
+        """Update how far the policy's hits lag behind LRU's, when a request wants ``num_blocks`` blocks again.
+
+        ``visit`` is the sequence number of their previous use, and ``is_hit`` says whether the real pool still had them.
+        """
         num_lru_hits = min(num_blocks, max(0, self.num_cached - self._count_later(visit)))
         self._debt = max(self._debt, -_MAX_CREDIT * self._size)
         self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks

@@ -1,9 +1,8 @@
-"""Estimates from recent releases and reuses how many hits per second a cached block is worth, by its class and age.
+"""Estimates how many hits per second a cached block is worth, from its age and its class (blocks with similar past use).
 
-Pure (no I/O).
-
-This is survival analysis. A release that has not been reused yet counts as censored at its current age, so a workload with long
-pauses is not mistaken for one without reuse. Each release has the weight 1, of which a partial reuse takes its fraction.
+This is survival analysis. Each observation is a *release*: a request has finished with some blocks, which stay cached. A release
+that has not been reused yet counts as censored at its current age, so a workload with long pauses is not mistaken for one without
+reuse. If only some of its blocks are reused, that fraction of the observation counts as reused. Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -20,19 +19,21 @@ __all__ = ["ReuseModel"]
 Floats = NDArray[np.float64]
 Ints = NDArray[np.intp]
 
-# Two age bins per doubling, from 1/16 s to 18 hours.
+# The edges, in seconds, of the bins for the time since a block's last use: two bins per doubling, from 1/16 s to 18 hours.
 _EDGES = np.concatenate(([0.0], 2.0 ** np.arange(-4, 16.5, 0.5)))
 _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
-# The bounds on the number of releases between two fits of the model.
+# The bounds on how many observations (requests releasing blocks to the cache) arrive between two fits of the reuse model.
 _MIN_REFIT_INTERVAL = 16
 _MAX_REFIT_INTERVAL = 1024
-# A fit of more classes than this takes over 5 ms, and is spread over several calls.
+# Fitting the reuse model for more classes of blocks than this takes over 5 ms, so such a fit is spread over several calls.
 _CLASSES_PER_STEP = 512
-_GOLDEN_RATIO = 0.6180339887498949  # Multiples of the golden ratio sample releases evenly, whatever pattern those have.
-# Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
+# Stepping by the golden ratio modulo 1 picks an even sample of the observations, even if the traffic is periodic.
+_GOLDEN_RATIO = 0.6180339887498949
+# Without data, a block has this chance of reuse in every age bin. Bins for older blocks span more time, so those blocks promise
+# fewer hits per second, and the policy starts out as LRU.
 _PRIOR_HAZARD = 0.05
 # Reuse probabilities are refined in three passes: over all ages, over ages within a factor of four, and per age bin. Each pass
 # has weights for the bins, and the number of reuses that it needs to outweigh the previous estimate.
@@ -46,10 +47,11 @@ class ReuseModel:
     A class is a flat index into an array of ``shape``, whose axes are features. The first feature is the class's *kind*.
 
     Within a kind, each other feature multiplies the hazard by a factor, so a class learns from all that share any feature with
-    it. The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
+    it. The model is fitted to the latest ``window`` *releases* (a request finishing with some blocks, which stay cached), and so
+    follows a workload that changes.
 
     Attributes:
-        values: The hits per second by class and by bin of BIN_AGES. :meth:`refit` updates it in place.
+        values: The expected hits per second of a cached block, by class and age bin. :meth:`refit` updates it in place.
         is_gradual: Spread every fit over several calls of :meth:`refit`.
     """
 
@@ -62,7 +64,8 @@ class ReuseModel:
         self._next_fit = 0
         self._phase = 0.0
         self._steps: Iterator[bool] = iter(())  # The remaining steps of a fit that is spread over several calls.
-        # Two ring buffers of three arrays each: one for recent releases and one for recent reuses, indexed by their numbers.
+        # The first three arrays are a ring buffer of recent releases of blocks to the cache: class, time and fraction not yet
+        # reused. The other three are a ring buffer of reuses: number of the release, age bin and fraction reused.
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
         self._unused = np.zeros(self._window)
@@ -74,7 +77,7 @@ class ReuseModel:
         self.values = np.zeros((math.prod(shape), _NUM_BINS))
 
     def add_release(self, class_: int, now: float) -> int:
-        """Record that blocks of a class were released, and return the number of that release."""
+        """Record that a request has released blocks of the reuse class ``class_``, and return an ID for reporting their reuse."""
         number = self._num_releases
         slot = self._num_releases % self._window
         self._classes[slot] = class_
@@ -90,9 +93,10 @@ class ReuseModel:
         return number
 
     def sample_release(self, class_: int, now: float, num_cached: int) -> int:
-        """Record only a sample of releases, so that the model's window of data spans 2 * ``num_cached`` of them.
+        """Record that a request has released blocks to the cache, if this event is sampled. Return its ID, or -1 if it is not.
 
-        Returns -1 for a release that is skipped.
+        ``num_cached`` is the number of such events whose blocks fit in the cache. The sampling rate is chosen so that the model's
+        fixed-size history reaches back twice that far.
         """
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         if 2 * num_cached * self._phase > self._window and class_ in self._seen:
@@ -128,7 +132,7 @@ class ReuseModel:
                 next(self._steps)
 
     def estimate_values(self, classes: Ints, times: Floats, now: float) -> Floats:
-        """Return the expected hits per second of keeping a block of each class that was released at each time."""
+        """Return the expected hits per second of cached blocks, given each one's reuse class and the time of its last use."""
         self.refit(now)
         fractions, whole = np.modf(np.interp(now - times, _EDGES[:-1], _BINS))
         cells = classes * _NUM_BINS + whole.astype(np.intp)
@@ -139,7 +143,8 @@ class ReuseModel:
     def fit_lifetimes(self, room: int, now: float) -> Floats:
         """Return how many seconds to keep each class of blocks, in a cache with room for ``room`` released prefixes.
 
-        All are 0 if there is room for every release that has not been reused. A class without a release copies a neighbor.
+        All lifetimes are 0 if every prefix that still awaits reuse fits. A class that has never been observed gets the lifetime
+        of an observed class with a nearby index.
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:
@@ -166,9 +171,10 @@ class ReuseModel:
         return list(self._refine_hazards(classes, now))[-1]
 
     def _refine_hazards(self, classes: Ints, now: float) -> Iterator[Floats]:
-        """Yield ever better estimates, by class and bin, of the chance that a block that has reached the bin is reused within it.
+        """Yield successively refined estimates of the hazard: the chance that a block which reaches an age bin is reused in it.
 
-        ``classes`` ascend, and include all that have a release.
+        Each estimate has a row per class of blocks and a column per age bin. ``classes`` must be sorted, and include every class
+        that has been observed.
         """
         reuses = slice(self._num_reuses)
         releases = slice(self._num_releases)
@@ -197,9 +203,10 @@ def _find_bins(ages: Floats) -> Ints:
 
 
 def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
-    """Return correction factors for each block class and age: its group's actual over expected reuses.
+    """Return the factors by which to correct the estimated chance of reuse, for each class of blocks and age bin.
 
-    Sparse data gives about 1.
+    Classes with the same entry in ``groups`` share a factor: their actual reuses divided by their expected ones. A prior keeps
+    the factor near 1 where there is little data.
     """
     present, rows = np.unique(groups, return_inverse=True)
     reused, expected = (_count(len(present), rows[:, None], _BINS, each) for each in (reused, expected))
@@ -210,7 +217,10 @@ def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
 
 
 def _compute_values(hazards: Floats) -> Floats:
-    """Return the expected hits per second of keeping a block from each age bin on, for the best time to keep it."""
+    """Convert chances of reuse (``hazards``), by class of blocks and age bin, into expected hits per second of caching.
+
+    Each result assumes that the block is kept until whichever later age maximizes that rate.
+    """
     survival = np.cumprod(1 - hazards, axis=1) / (1 - hazards)
     hits = survival * hazards
     seconds = survival * (1 - hazards / 2) * np.diff(_EDGES)

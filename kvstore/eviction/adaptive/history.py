@@ -1,4 +1,4 @@
-"""Remembers the last use of recent keys, also after their eviction, and derives from it the class of released blocks.
+"""Remembers the last use of recent block keys, even evicted ones, and classifies blocks by that history to predict reuse.
 
 Pure (no I/O).
 """
@@ -32,36 +32,41 @@ class _Kind(IntEnum):
     LAST = 3
     """The last of a prompt's new blocks, which the next turn of a chat often rewrites."""
     TAIL = 4
-    """The windows and states of a hybrid model."""
+    """Blocks that hold a hybrid model's sliding-window KV or recurrent state."""
 
 
-# Besides their kind, blocks are classified by their turns, the pause between those, and their length. These are the bin edges.
+# To predict reuse, blocks are classified by their conversation's number of turns, the pause between its turns, and the number of
+# blocks. These are the bin edges of the three features.
 _TURN_EDGES = (1, 2, 3, 5, 9, 17, 33, 65)
 _PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # Pauses between turns are in seconds.
 _LENGTH_EDGES = (2, 8, 32, 128, 512)  # Lengths are in blocks.
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
-# Uses closer together than this count as one, because a restore releases its blocks just before its request acquires them.
+# Uses closer together than this count as one, because a load from a lower tier releases its blocks just before the waiting
+# request acquires them.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
 # The history remembers 2.5 times the pool's number of keys, plus this many. An evicted key takes 8 bytes in the native core.
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
-# Pools of at least this size spread each model fit over several evictions. The delay affects only a small part of their blocks.
+# Pools of at least this many blocks spread each fit of the reuse model over several evictions. In so large a pool, only a small
+# share of the blocks is evicted by outdated estimates meanwhile.
 _MIN_GRADUAL_BLOCKS = 1 << 17
-# After the latest sign that a pool stores values (chains that are useless unless whole), assume so for at least this many visits.
+# After the latest sign that a pool stores client values (multi-block byte strings that are useless unless whole), the policy
+# keeps assuming so for at least this many uses of prefixes.
 _MIN_VALUE_VISITS = 4096
-# The policy infers that a pool stores values, and not KV, after this many misses that look like reads of values. They must be at
-# most _MAX_SIGN_GAP uses apart.
+# The policy infers that a pool stores multi-block client values, and not KV, after this many misses that ask only for the first
+# of several blocks. At most _MAX_SIGN_GAP uses of prefixes may lie between two such misses.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
 
 class Group(NamedTuple):
-    """Consecutive released blocks that were last used together. The fields from ``key`` on describe the first of them.
+    """Consecutive blocks that a request has just released, and whose previous use was the same one, numbered ``visit``.
 
-    ``acquired_at`` is 0 unless the block has been cached since it was stored.
+    ``key``, ``place`` (the index in the prefix), ``stored_at`` and ``acquired_at`` describe the first block. ``acquired_at`` is
+    when a request last took that block from the cache, or 0 if none has since it was stored.
     """
 
     starts_chain: bool
@@ -75,7 +80,11 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class _Part:
-    """Consecutive blocks of a released prefix that get one class. ``length`` counts only the new blocks, if there are any."""
+    """Consecutive blocks of a prefix that share a history of use, and so get the same prediction of reuse.
+
+    ``length`` is the size by which they are classified: the number of newly stored blocks if there are any, and otherwise
+    ``num_blocks``.
+    """
 
     num_blocks: int
     kind: _Kind
@@ -90,11 +99,13 @@ class History:
 
     It reports releases and reuses to the reuse ``model``, and to the ``guard`` that compares the policy with LRU.
 
-    A *value* is a chain that is useless unless it is whole. Only its first key, the head, stays the same when it is stored again,
-    and a lookup that misses asks only for that. So the head stands for the whole value, which is never split into parts.
+    A *value* is a client's byte string, whose blocks are useless unless all are present. Only its first key, the head, stays the
+    same when it is stored again, and a lookup that misses asks only for that. So the head stands for the whole value, all of
+    whose blocks get one class.
 
     Attributes:
-        find_visits: Returns the number of each key's latest visit, or 0. A policy that uses the core's table replaces it.
+        find_visits: Returns the sequence number of each key's latest use, or 0. If the native core tracks the uses, the policy
+            sets this to the core's function.
     """
 
     def __init__(self, num_blocks: int) -> None:
@@ -115,14 +126,21 @@ class History:
 
     @property
     def should_follow_lru(self) -> bool:
-        """Whether to evict in LRU order: LRU has hit more, is safer, or keeps blocks longer than this history reaches back."""
+        """Whether to evict in LRU order instead of by predicted reuse.
+
+        That is so if LRU would have had clearly more hits, if clients do not store missed blocks again, or if blocks stay cached
+        for longer than this history reaches back.
+        """
         return self.guard.is_behind or self.guard.are_evictions_final or self.guard.count_visits() > self._visits.capacity
 
     def expect_values(self) -> None:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
 
     def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Record the release of a prefix of Python blocks, like :meth:`classify`. Yield each use's record with its blocks."""
+        """Record that a request has released the blocks ``chain`` of a prefix, in a pool that does not use the native core.
+
+        For each range of blocks with the same history of use, yield the record of this use and the range's slice of ``chain``.
+        """
         groups = []
         first = 0
         for number, num_keys in _count_repeats(self.find_visits(keys)):
@@ -137,11 +155,10 @@ class History:
             first = part.stop
 
     def classify(self, chain: Sequence[Group], now: float, skew: float) -> list[Visit]:
-        """Record the release of a prefix, and return a :class:`Visit` for each range of blocks with the same history of use.
+        """Record that a request has released a prefix, and return a :class:`Visit` per range of blocks with one history of use.
 
-        ``chain`` lists parents first.
-
-        ``now`` is ``skew`` seconds ahead of the clock that ``stored_at`` comes from.
+        ``chain`` has the prefix's blocks in token order. ``now`` is on the policy's clock, which is ``skew`` seconds ahead of the
+        pool's clock that gave the blocks their ``stored_at`` times.
         """
         prompt_end = chain[-1].place + chain[-1].num_blocks
         visits = []
@@ -156,7 +173,11 @@ class History:
         return visits
 
     def count_miss(self, keys: Sequence[BlockKey], num_found: int, now: float) -> None:
-        """Count the reuse of evicted blocks. Otherwise a class that is evicted early would seem never to be wanted."""
+        """Count a lookup's misses on evicted blocks as reuses.
+
+        Otherwise, kinds of blocks that are evicted early would seem never to be wanted, and the policy could not learn to keep
+        them.
+        """
         for number, num_keys in _count_repeats(self.find_visits(keys[num_found:])):
             if (past := self._visits.get(number)) is None:
                 continue
@@ -168,7 +189,7 @@ class History:
                 self._visits.update(past)
 
     def find_class(self, key: BlockKey) -> int:
-        """Return the class of a key's latest release, or 0 if that has been forgotten."""
+        """Return the reuse class that a block got at its latest use, or 0 if the history no longer has that use."""
         return self._visits.get_class(self.find_visits((key,))[0])
 
     def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
@@ -211,9 +232,10 @@ class History:
         return parts
 
     def _is_value(self, past: Visit) -> bool:
-        """Return whether blocks of which only the first key was requested again should be treated as one value.
+        """Return whether the blocks of the earlier use ``past`` should count as one client value, which is useless unless whole.
 
-        Several such requests in a row show that the pool stores values.
+        Call this when only their first key is requested again, as happens when a client reads a value. Several such requests in
+        close succession make the policy assume that the pool stores values instead of KV.
         """
         if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
             self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1
@@ -223,7 +245,10 @@ class History:
         return self.has_values
 
     def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
-        """Count a reuse of blocks, unless their lookup already has. Return their number of turns and the pause between turns."""
+        """Report a reuse of blocks to the reuse model, except for blocks that were already counted when a lookup missed them.
+
+        Return their conversation's updated number of turns, and its mean pause between turns in seconds.
+        """
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
         num_counted = 0 if is_hit else min(num_blocks, past.num_missed)
         if not is_hit:

@@ -23,9 +23,11 @@ from kvferry.kvstore.native_pool import Ranking, Table
 
 __all__ = ["Adaptive"]
 
-# The policy's clock advances by at least this much per release, so that it can learn from a trace with coarse timestamps.
+# The policy's clock advances by at least this much whenever a request releases blocks, so that it can learn from a trace with
+# coarse timestamps.
 _MIN_TICK_SECONDS = 0.01
-# The value of a block that a lower tier has yet to copy. It exceeds any hits per second that the model predicts.
+# The eviction score of a new block that the disk or object tier has yet to copy. It exceeds any predicted score (in hits per
+# second), so such a block is evicted last.
 _SPARED_VALUE = 1e3
 
 
@@ -44,7 +46,8 @@ class Adaptive(Policy):
         self._now = 0.0
         self._num_spared = 0
         self._num_evicted = 0
-        # For each recent eviction, the number of blocks evicted before it, and its time.
+        # For each recent eviction, the number of blocks evicted before it, and its time. They show which new blocks have
+        # outlasted enough evictions for a lower tier to copy them.
         self._evictions: deque[tuple[int, float]] = deque()
         self._spared_since = 0.0
 

@@ -23,7 +23,8 @@ Estimator = Callable[[NDArray[np.intp], NDArray[np.float64]], NDArray[np.float64
 _get_key = attrgetter("key")
 _get_parent = attrgetter("parent")
 _MIN_RANKED = 64
-# Equally valuable runs of blocks are separated by this fraction per release, so that the oldest is evicted first.
+# The eviction score of a run of blocks rises by this fraction with the sequence number of its last use, so that the oldest of
+# otherwise equal runs is evicted first.
 _TIE_BREAK = 1e-13
 
 
@@ -31,8 +32,9 @@ _TIE_BREAK = 1e-13
 class _Run:
     """Consecutive cached blocks that were last used together. ``anchors`` are the keys of their parents outside the run.
 
-    Once a request has acquired them all, ``acquired`` lists them, for as long as none has joined another run. The next turn of a
-    conversation can then continue the run without updating each block.
+    When a request takes the blocks from the cache, they move from ``blocks`` to ``acquired``, which is cleared if any of them
+    joins another run. When the request releases them, this object is reused, which saves updating each block on every turn of a
+    conversation.
     """
 
     visit: Visit
@@ -43,16 +45,21 @@ class _Run:
 
 
 class Runs:
-    """The evictable blocks of a pool of ``num_blocks``. One call of :meth:`evict` ranks all runs, in NumPy."""
+    """The evictable blocks of a pool of ``num_blocks``, grouped into *runs* of consecutive blocks that were last used together.
+
+    Each eviction ranks all runs at once, in NumPy.
+    """
 
     def __init__(self, num_blocks: int) -> None:
-        self._run_of: dict[Block, _Run] = {}  # Each block's latest run. A block keeps its entry when it is no longer cached.
+        # Maps each block to the group of blocks (run) with which it was last cached. The entry stays after it leaves the cache.
+        self._run_of: dict[Block, _Run] = {}
         self._num_blocks = 0
         # For each block key, the number of cached runs that continue its prefix. A block that has any cannot be evicted yet.
         self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
         self._cut: _Run | None = None  # The run of blocks from which the latest eviction took its last block.
-        # The following arrays have one element per run, so that NumPy can rank all runs at once.
+        # The following arrays have one element per run (consecutive blocks that were last used together), so that NumPy can rank
+        # all runs at once.
         self._classes = np.zeros(num_blocks, np.intp)
         self._times = np.zeros(num_blocks)
         self._releases = np.zeros(num_blocks, np.intp)
@@ -99,7 +106,11 @@ class Runs:
             self._shrink_run(run, [block for block in run.blocks if block not in removed])
 
     def evict(self, count: int, estimate_values: Estimator, *, finishes_runs: bool) -> list[Block]:
-        """Evict and return ``count`` blocks. With ``finishes_runs``, start with the run that the last call evicted in part."""
+        """Evict and return the ``count`` blocks that promise the fewest hits.
+
+        If ``finishes_runs`` is set, first evict the rest of the run of blocks that the previous call evicted in part, because a
+        partial client value is useless.
+        """
         evicted: list[Block] = []
         if finishes_runs and self._cut is not None and self._cut.blocks:
             self._evict_in_order((self._cut,), count, evicted)
@@ -113,7 +124,7 @@ class Runs:
         return evicted
 
     def _rank(self, max_runs: int, estimate_values: Estimator) -> list[_Run]:
-        """Return the least valuable runs in the order of eviction. Among equal ones, the oldest comes first."""
+        """Return the ``max_runs`` runs of cached blocks that promise the fewest hits, in eviction order. Ties go oldest first."""
         rows = slice(len(self._runs))
         values = estimate_values(self._classes[rows], self._times[rows])
         values *= 1 + _TIE_BREAK * (self._releases[rows] - self._releases[0])
@@ -149,9 +160,10 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Stop tracking many blocks at once, if ``blocks[first:]`` starts with at least half of one cached run.
+        """Remove the blocks at the start of ``blocks[first:]`` from the eviction order in bulk, and return their number.
 
-        Return the number removed.
+        This fast path applies only if they are at least the first half of one run (blocks that were last used together).
+        Otherwise it returns 0.
         """
         run = self._run_of[blocks[first]]
         leading = blocks[first : first + len(run.blocks)]

@@ -23,13 +23,14 @@ class Visit:
     """One use of consecutive blocks that have the same history of earlier uses.
 
     Attributes:
-        release: Its number in the model, or -1 if the model does not follow it.
+        release: The ID of this use in the model that predicts reuse, or -1 if the model did not sample it.
         num_turns: How many uses led up to this one. New blocks take it from the prefix that they extend.
         pause: The moving geometric mean of the seconds between those uses.
-        prompt_end: The position after the last block that was released together with these.
-        last_key: Unused, as is ``acquired_at``. Both are released interface.
-        number: Visits are counted from 1.
-        num_missed: How many of its blocks a lookup has missed. Their reuse has been counted.
+        prompt_end: The length in blocks of the whole prompt to which these blocks belonged.
+        last_key: Unused, as is ``acquired_at``. Both remain for compatibility with callers of earlier kvferry versions.
+        number: The sequence number of this use, counted from 1.
+        num_missed: How many of the blocks a later lookup has missed. They have already counted as reused, and must not count
+            again when they are stored anew.
     """
 
     class_: int = 0
@@ -51,7 +52,7 @@ MAX_TURNS = 255
 
 
 class VisitLog:
-    """A ring of the latest ``capacity`` visits."""
+    """A ring buffer with the records of the latest ``capacity`` visits. A visit is one use of consecutive blocks by a request."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
