@@ -3,8 +3,8 @@
 A request is retried a few times. If it still fails or times out, its operation enters a cooldown that grows with each failure, so
 that later requests do not wait for the same failure.
 
-Any request may first have to get a token from the identity provider, and cancelling it discards that work. Requests for which no
-prompt waits therefore have a long timeout, and one lookup or read at a time keeps running after its caller has left.
+Any request may first have to get a token from the identity provider, and cancelling it discards that work. Background requests
+therefore have a long timeout, and one lookup or read at a time keeps running after its caller has timed out or been cancelled.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class BucketOperation(Enum):
     WRITE = "write"
     REMOVE = "remove"
     LIST = "list"
-    INSPECT = "inspect"  # A background HEAD or GET. Unlike with HAS and READ, no request waits for it.
+    INSPECT = "inspect"  # A HEAD or GET in the background, for which no inference request is waiting.
 
 
 class ObjectInfo(NamedTuple):
@@ -90,7 +90,8 @@ class Bucket:
             self._store = _open(url)
         except (BaseError, OSError, ValueError) as error:
             why = _summarize(error)
-            if "***" in self._url.partition("?")[0]:  # The parser's message may quote a fragment of the password.
+            # Replace the URL parser's message, because it may quote a fragment of the password.
+            if "***" in self._url.partition("?")[0]:
                 why = "the URL is malformed, or its credentials contain characters that must be percent-encoded"
             hint = "Use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH."
             raise ConfigError(f"--object-url cannot be {self._url!r}", why=why, hint=hint) from None
@@ -109,8 +110,8 @@ class Bucket:
         return await self.look_up(name) is not None
 
     async def look_up(self, name: str) -> ObjectInfo | None:
-        """Like :meth:`inspect`, with a short timeout because a request is waiting."""
-        # A store that has not failed also gets time to renew its token.
+        """Return an object's metadata, or None if it does not exist. The timeout is short, because an inference request waits."""
+        # Double the timeout unless the last lookup failed, to leave time for renewing the object store's access token.
         seconds = _METADATA_SECONDS if self._cooldowns[BucketOperation.HAS].is_failing else 2 * _METADATA_SECONDS
         call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:
@@ -127,7 +128,7 @@ class Bucket:
             return None
 
     async def read_small(self, name: str) -> bytes:
-        """Download an object for which no prompt waits, or return no bytes if it does not exist."""
+        """Download a small object with the long timeout of background work. Returns b"" if it does not exist."""
         try:
             return (
                 await self._request(BucketOperation.INSPECT, _treat_denied_as_missing(self._get(name)), _BACKGROUND_SECONDS)
@@ -136,7 +137,10 @@ class Bucket:
             return b""
 
     async def read_end(self, found: ObjectInfo, nbytes: int) -> bytes | None:
-        """Download the last ``nbytes`` of an object, or return None if it no longer exists. A refusal is an error."""
+        """Download the last ``nbytes`` of an object, or return None if it no longer exists.
+
+        A denied permission raises an error, and does not count as a missing object.
+        """
         if not found.nbytes:
             return b""
         call = obstore.get_range_async(self._store, found.name, start=max(0, found.nbytes - nbytes), end=found.nbytes)
@@ -182,7 +186,7 @@ class Bucket:
             return
 
     async def remove_existing(self, name: str) -> bool | None:
-        """Delete an object, and return whether it existed, or None if the store refuses to tell."""
+        """Delete an object, and return whether it existed, or None if this client lacks the permission to check."""
         existed: bool | None = True
         call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:
@@ -237,7 +241,8 @@ class Bucket:
             raise
         except TimeoutError:
             late = DeadlineExceededError(f"request to object store {self._url} timed out", where=Where(elapsed=seconds))
-            # Start no cooldown if the store has served other requests in the meantime or the timeout was very short.
+            # A timeout does not cause a backoff if the object store has served other requests meanwhile or the limit was very
+            # short, because it then does not show that the store is down.
             slow = self._last_response_at > started_at or seconds < _METADATA_SECONDS
             raise (late if slow else self._record_failure(operation, late, started_at)) from None
         except (BaseError, OSError, ValueError) as error:
@@ -292,7 +297,7 @@ def _open(url: str) -> ObjectStore:
         url = url.replace("gcs:", "gs:", 1)
     store = from_url(url, retry_config=_RETRIES)
     for name in _S3_VARIABLES if isinstance(store, S3Store) else ():
-        # With a control character in a credential, obstore would panic on the first request, or sign it wrongly.
+        # Reject a control character in a credential now, because obstore would panic on the first request, or sign it wrongly.
         if not os.environ.get(name, "").isprintable():
             raise ConfigError(f"{name} contains a line break or another control character", hint="Remove it from the secret.")
     parts = urlsplit(url)

@@ -26,7 +26,11 @@ class Cooldown:
         return self._limit_seconds > 0
 
     def record_failure(self, started_at: float, now: float) -> None:
-        """Start a pause with twice the previous limit. Requests that were already in flight then count as the same failure."""
+        """Start a backoff whose maximum length is twice the previous one's.
+
+        A request that started before the previous failure is ignored, so that one outage does not double the backoff once per
+        concurrent request.
+        """
         if self.is_failing and started_at <= self._failed_at:
             return
         self._limit_seconds = double_delay(self._limit_seconds, _MIN_SECONDS, _MAX_SECONDS)

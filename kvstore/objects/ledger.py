@@ -1,4 +1,7 @@
-"""The object in which a bucket records its erases, for sidecars that meet no peer that knows them. Pure (no I/O)."""
+"""The format of the object that lists a bucket's erases (deletions of a tenant's or model's data).
+
+A sidecar learns of an erase from it even if no running peer knows about that erase. Pure (no I/O).
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,10 @@ class Ledger:
     """The bucket's record of erases. Any sidecar may overwrite it, and each restores the erases that it finds missing.
 
     Attributes:
-        floors: The stamp of each scope's latest erase.
-        swept: The stamp up to which each scope's objects have been deleted.
+        floors: For each scope (a tenant, a model's weights, or everything), the timestamp of its latest erase.
+        swept: For each scope, the timestamp up to which its objects have actually been deleted.
         sweeper: The sidecar that is deleting objects, if any. It keeps renewing ``stamp``.
-        stamp: The fleet's clock at the time of writing.
+        stamp: When the ledger was written, in nanoseconds on the clock that all sidecars share.
     """
 
     floors: dict[Scope, int] = field(default_factory=dict)

@@ -4,9 +4,9 @@ An object contains the blocks' bytes followed by one record per block. It is nam
 all earlier tokens, so concurrent writers produce interchangeable objects. The name's prefix identifies model, layout and format
 version, so a release never reads or deletes objects of another format.
 
-A hybrid model hits only where its window or state is stored, and needs every block up to there. A *short run* holds the blocks
-between the last full run and such a place. vLLM's windows and states, its *tails*, have runs of their own. The names of both
-kinds have a suffix, so earlier releases do not read them.
+A hybrid model can reuse a prefix only up to a position at which its sliding window or recurrent state is stored, and needs every
+block before that position. A *short run* holds the blocks between the last full run and such a position. vLLM's windows and
+states, its *tails*, have runs of their own. The names of both kinds have a suffix, so earlier releases do not read them.
 """
 
 from __future__ import annotations
@@ -28,17 +28,23 @@ from kvferry.layout import Layout
 __all__ = ["RUN_BLOCKS", "Run", "build_trailer", "folder_of", "is_intact", "locate_extras", "name_of"]
 
 RUN_BLOCKS = 8
-"""Blocks per object. Longer runs amortize request latency, but the incomplete last run of most prefixes is left out. With 16
-concurrent requests at 30 ms latency, 8 is within 25% of the best throughput for both 128 KiB and 1 MiB blocks."""
+"""Blocks per object.
+
+Larger objects amortize request latency, but the last blocks of a prefix are usually not uploaded unless they fill an object. With
+16 concurrent requests at 30 ms latency, 8 is within 25% of the best throughput for both 128 KiB and 1 MiB blocks.
+"""
 
 TRAILER_BYTES = RUN_BLOCKS * RECORD_BYTES
 REFRESH_SECONDS = 12 * 3600
-"""An object in use is written again at this age, which is half of the shortest expiry that S3 offers."""
+"""An object in use is uploaded again at this age, so that a lifecycle rule does not delete it.
+
+This is half of the shortest expiry that S3 offers.
+"""
 
 Bytes = npt.NDArray[np.uint8]
 
 Run = tuple[Stored, ...]
-"""Consecutive blocks of one prefix or tail."""
+"""The blocks of one object: consecutive blocks of a prefix, or of a hybrid model's sliding window or recurrent state."""
 
 
 class Origin(NamedTuple):
@@ -49,7 +55,7 @@ class Origin(NamedTuple):
 
 
 UNKNOWN_ORIGIN = Origin(NO_TENANT, 0)
-"""The objects of earlier releases record neither a tenant nor a timestamp."""
+"""The origin that is assumed for objects of earlier kvferry releases, which record neither a tenant nor a timestamp."""
 
 
 def folder_of(layout: Layout, fingerprint: Fingerprint) -> str:
@@ -59,7 +65,7 @@ def folder_of(layout: Layout, fingerprint: Fingerprint) -> str:
 
 
 def name_of(folder: str, keys: Sequence[BlockKey]) -> str:
-    """Return the object name of the run with these keys."""
+    """Return the name of the object that holds the consecutive blocks with these ``keys``."""
     last = keys[-1]
     return f"{locate_extras(folder, last) if is_extra(last) else folder}/{last.hex()}"
 
@@ -70,12 +76,18 @@ def name_short_run(folder: str, last: BlockKey) -> str:
 
 
 def name_tail_run(folder: str, boundary: BlockKey, index: int) -> str:
-    """Return the object name of one of the runs from :func:`split_tail`. ``boundary`` is the last key of the tail's prefix."""
+    """Return the name of one of the objects that hold a hybrid model's sliding window or recurrent state (its tail).
+
+    ``boundary`` is the last key of the prefix to which the tail belongs, and ``index`` counts the objects from the tail's end.
+    """
     return f"{folder}/{boundary.hex()}.tail{index}"
 
 
 def split_tail(tail: Run) -> list[Run]:
-    """Cut a tail into runs, starting at its end. Writers then agree on them even if one includes some earlier blocks."""
+    """Split the blocks of a hybrid model's sliding window or recurrent state into one group per object, last group first.
+
+    Counting from the end gives all uploaders the same groups, even if one of them includes some earlier blocks.
+    """
     return [tail[max(0, end - RUN_BLOCKS) : end] for end in range(len(tail), 0, -RUN_BLOCKS)]
 
 
@@ -85,7 +97,11 @@ def count_blocks(object_bytes: int, block_bytes: int) -> int:
 
 
 def locate_extras(folder: str, page: BlockKey) -> str:
-    """Return the subfolder for the short runs, and the runs of SGLang's extra pools, that end at ``page``."""
+    """Return the subfolder for the additional objects that end at the block ``page``.
+
+    Those are objects with fewer than RUN_BLOCKS blocks, and objects of the pools that SGLang's HiCache keeps beside its main KV
+    pool.
+    """
     return f"{folder}/{get_page_id(page).hex()}"
 
 

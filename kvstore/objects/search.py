@@ -26,7 +26,7 @@ class BucketSearch:
     Attributes:
         has_batches: The engine is SGLang, which stores and reads a prefix in batches that can start and end at any block.
         has_tails: The engine is vLLM with a hybrid model.
-        has_short_runs: Either of those holds.
+        has_short_runs: Objects may hold fewer than RUN_BLOCKS blocks, as they do for SGLang and for vLLM's hybrid models.
     """
 
     def __init__(self, bucket: Bucket, folder: str, fingerprint: Fingerprint, block_bytes: int) -> None:
@@ -38,7 +38,10 @@ class BucketSearch:
         self._block_bytes = block_bytes
 
     async def find_run(self, keys: Sequence[BlockKey], first: int) -> FoundRun | None:
-        """Return the full or short run that has the block ``keys[first]`` and ends latest within ``keys``, in one round trip."""
+        """Return the object that holds the block ``keys[first]`` and the most of the following ``keys``, or None.
+
+        All possible names are checked concurrently, in one round trip.
+        """
         candidates = []
         for end in range(first + 1, min(first + RUN_BLOCKS, len(keys)) + 1):
             last = keys[end - 1]
@@ -59,9 +62,10 @@ class BucketSearch:
         return max(found, default=None)
 
     async def find_tail(self, boundary: BlockKey, num_blocks: int) -> list[str]:
-        """Return the objects of the tail at ``boundary`` in token order, or none if they are too few for ``num_blocks``.
+        """Return the names of the objects with a hybrid model's window or state for the prefix that ends at ``boundary``.
 
-        There can be more, because vLLM stores a tail together with that of the boundary before it.
+        They are in token order. The list is empty if the objects are too few to hold ``num_blocks`` blocks. They can hold more,
+        because vLLM stores a window or state together with the one for the previous boundary.
         """
         min_runs = -(-num_blocks // RUN_BLOCKS)
         num_runs = min_runs - 1
@@ -72,7 +76,10 @@ class BucketSearch:
         return [name_tail_run(self._folder, boundary, index) for index in reversed(range(num_runs))]
 
     async def list_dependents(self, key: BlockKey) -> list[ObjectInfo]:
-        """Return the short run, windows and states that end at a block. No request waits for this."""
+        """Return the extra objects that end at the block ``key``: a partly filled one, and hybrid models' windows and states.
+
+        This uses the long timeout of background work.
+        """
         found: list[ObjectInfo] = []
         if self.has_batches:
             async for page in self._bucket.list_pages(locate_extras(self._folder, key)):

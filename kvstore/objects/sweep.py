@@ -23,17 +23,19 @@ T = TypeVar("T")
 _FOLDER = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
 _NAME = re.compile(rf"{_FOLDER.pattern}(/[0-9a-f]{{12}})?/[0-9a-f]{{32}}(\.short|\.tail\d+)?")
 _MAX_REQUESTS = 64
-_CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
+# The margin for comparing an object's modification time with an erase's, because object stores round it to seconds.
+_CLOCK_MARGIN = 2 * SECOND
 
 
 class BucketSweep:
-    """Deletes the objects that were written before the erases in ``floors``. Raises KvferryError.
+    """Deletes a bucket's erased objects. Its methods raise KvferryError if the object store fails.
 
-    For each deleted object, it calls ``on_erased`` with the digest of the weights, the tenant if it had to read that, and the
-    number of blocks.
+    ``floors`` maps each erased scope, such as a tenant, to the timestamp before which its objects must be deleted. For each
+    deleted object, ``on_erased`` receives the digest of the model's weights, the tenant ID (None if the object was deleted
+    unread), and the number of blocks.
 
     Attributes:
-        left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
+        left: The number of blocks that were seen and kept, by (digest of the weights, whether their tenant is known).
     """
 
     def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str, int | None, int], None]) -> None:
@@ -43,7 +45,11 @@ class BucketSweep:
         self._on_erased = on_erased
 
     async def sweep_all(self, clock_lead: int | None) -> None:
-        """Visit every object. ``clock_lead`` is the most by which the fleet's clock can be ahead of the store's, if known."""
+        """Scan the whole bucket and delete the objects that an erase covers.
+
+        ``clock_lead`` is the most by which the sidecars' shared clock can be ahead of the object store's, in nanoseconds, or None
+        if that is unknown.
+        """
         for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
             if any(scope.weights in ("", _get_weights(folder)) for scope in self._floors):
                 await self._visit_folder(folder, partial(self._visit, clock_lead=clock_lead))
@@ -58,7 +64,9 @@ class BucketSweep:
         await run_each(visit, names)
 
     async def remove_values(self, other_folders: set[str]) -> None:
-        """Delete the objects of all pools of values, which only earlier releases upload.
+        """Delete all objects that hold clients' key-value data (values) instead of KV.
+
+        Only earlier kvferry releases upload those.
 
         Folders that hold no values are added to ``other_folders``, and skipped from then on.
         """
@@ -90,7 +98,8 @@ class BucketSweep:
         # The object's modification time can prove that it is erased without reading it. That time also overrules the timestamp of
         # a writer whose clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        is_full_run = "." not in found.name  # Only the trailer tells how many blocks another object has.
+        # An object whose name has no suffix holds RUN_BLOCKS blocks. For any other, the count must be read from its trailer.
+        is_full_run = "." not in found.name
         if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)
             return
@@ -110,7 +119,7 @@ class BucketSweep:
 
 
 async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:
-    """Read an object's trailer, or return None if the object is gone."""
+    """Download the tenant ID and timestamp that are recorded at the end of an object, or return None if the object is gone."""
     trailer = await bucket.read_end(found, TRAILER_BYTES)
     return None if trailer is None else read_origin(trailer)
 
@@ -128,6 +137,10 @@ def _get_weights(name: str) -> str:
 
 
 def _holds_value(found: ObjectInfo) -> bool:
-    """Return whether an object is of a pool of values, whose fingerprint depends only on its block size."""
+    """Return whether an object holds clients' key-value data (values) instead of a model's KV.
+
+    The fingerprint of such data depends only on the block size, so it can be computed from the object's size and compared with
+    the digest in its name.
+    """
     block_bytes = (found.nbytes - TRAILER_BYTES) // RUN_BLOCKS
     return Fingerprint(f"{VALUES_MODEL}{block_bytes}", "", "uint8").digest() == _get_weights(found.name)

@@ -7,12 +7,13 @@ __all__ = ["MIN_UPLOADS", "UploadWindow"]
 MIN_UPLOADS = 4
 _MAX_UPLOADS = 64
 _MAX_BYTES = 256 << 20
-# Slower uploads indicate a saturated link, on which more of them would only make lookups and writes time out.
+# Concurrency is reduced when an upload takes longer than this. That indicates a saturated link, on which more uploads would only
+# make lookups and writes time out.
 _TARGET_SECONDS = 0.5
 
 
 class UploadWindow:
-    """The number of uploads of ``object_bytes`` bytes that may be in flight, in ``size``."""
+    """An adaptive limit, ``size``, on the number of concurrent uploads of objects of ``object_bytes`` bytes."""
 
     def __init__(self, object_bytes: int) -> None:
         self.size = MIN_UPLOADS
