@@ -1,6 +1,7 @@
-"""A bounded log of changes to values, with no Python object per entry. Pure (no I/O).
+"""A bounded log of the puts or deletes of clients' values, with no Python object per entry. Pure (no I/O).
 
-A change is a row of three words: the two of a head's key, and the stamp below which that value is dead.
+A change is a row of three 64-bit words. Two hold the key of the value's first block (its head). The third is the change's
+timestamp: any older copy of the value is stale.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _ENTRY = Struct("=5q")
 
 
 class Marks(NamedTuple):
-    """The timestamps of a :class:`ChangeLog` that must be saved separately, because its entries do not imply them."""
+    """The timestamps that say how far a log of puts or deletes has dropped, received or missed changes.
+
+    They are saved separately, because the log's entries do not imply them. :class:`ChangeLog` describes each one.
+    """
 
     horizon: int = 0
     own_horizon: int = 0
@@ -40,19 +44,19 @@ class Marks(NamedTuple):
 
 
 class ChangeLog:
-    """A ring of the latest ``capacity`` changes, with a hash index. Positions count from 1.
+    """A ring buffer of the latest ``capacity`` puts or deletes of values, with a hash index by key. Positions count from 1.
 
-    Each entry links to the previous one of its bucket, and a chain ends where the ring has overwritten it.
+    Each entry links to the previous one in its hash bucket. Such a list ends at the first entry that the ring has overwritten.
 
     Attributes:
         end: The position of the next change.
         own_end: The position after the last change that this sidecar made.
-        own_start: The position after the last such change that the log has forgotten.
-        horizon: The highest stamp that the log has forgotten.
-        own_horizon: The highest stamp that the log has forgotten among this sidecar's own changes.
+        own_start: The position after the last of this sidecar's own changes that has been overwritten.
+        horizon: The latest timestamp among the overwritten changes.
+        own_horizon: The latest timestamp among the overwritten changes that this sidecar made.
         fleet_horizon: The highest ``own_horizon`` of any sidecar.
-        received: The highest stamp that a peer has sent.
-        missed: Changes up to this stamp may have been forgotten before they reached this sidecar.
+        received: The latest timestamp among the changes that peers have sent.
+        missed: Peers' logs may have dropped changes up to this timestamp before they reached this sidecar.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -125,7 +129,10 @@ class ChangeLog:
                 self._append_all(news, origin)
 
     def read(self, start: int, end: int) -> tuple[Rows, Rows]:
-        """Return the changes at the positions [start, end) that the log still has, and their origins."""
+        """Return the puts or deletes at the positions [start, end) that the log still has, and where each came from.
+
+        An origin is FROM_PEER, FROM_EARLIER_RUN, or a higher number for one of this sidecar's pools.
+        """
         entries = self._entries[np.arange(max(start, self.start), end) % self.capacity]
         return entries[:, :ROW_WORDS], entries[:, _ORIGIN]
 

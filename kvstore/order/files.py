@@ -24,7 +24,10 @@ IS_DELETE = 1
 IS_OWN = 2
 """The flags of a record in the log file say whether it is a delete, and whether this sidecar made the change."""
 LEASE_KEY = BlockKey(bytes(KEY_BYTES))
-"""A log record with this key is not a change. It holds the time until which puts may be acknowledged without a sync."""
+"""A log record with this key is neither a put nor a delete.
+
+It holds the time until which puts may be acknowledged before their log records are synced to disk.
+"""
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -35,20 +38,23 @@ _SALT = 0x6B76_666F_7264_6572
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """The content of the state file.
+    """What a sidecar saves in ``order.state``, so that erased, deleted and replaced data does not return after a restart.
 
     Attributes:
-        stamp: The fleet's clock at the time of writing.
+        stamp: When the file was written, in nanoseconds on the clock that all sidecars share.
         wall_time: The host's clock at that time, in nanoseconds.
-        marks: The marks of the put log and of the delete log.
-        floors: Each floor with its cutoff.
+        marks: For the put log and the delete log, the timestamps up to which it has dropped, received or missed changes.
+        floors: Each erase, with the timestamp before which this sidecar's own copies of its data count as erased.
         peers: The name of each known sidecar, by control address.
-        boot_id: Names the boot of the host in which the monotonic clock read ``uptime`` seconds.
-        disk_gaps: The attribute of ``Order``, like ``lost_until``.
-        closed_lease: The end of the last ``PutLease`` that was closed.
-        is_swept: The sidecar was stopping, and its disks had no record below ``floors``.
-        log_id: The attribute of ``Order``.
-        followed: The ``stamps`` of its ``FollowedLogs``.
+        boot_id: The host's boot ID. ``uptime``, the monotonic clock's seconds at the time of writing, is valid only in that boot.
+        disk_gaps: The puts and deletes that each set of disk files missed while it was closed or out of service.
+        lost_until: A crash may have lost the log records of this sidecar's puts up to this timestamp.
+        closed_lease: The end of the last period in which puts were acknowledged unsynced, and whose puts have all been saved
+            since.
+        is_swept: The sidecar was stopping, and had removed all erased blocks from its disks.
+        log_id: The ID by which peers recognize this sidecar's logs across restarts.
+        followed: For each peer's log ID, the timestamps up to which its puts and its deletes have arrived or are known to be
+            lost.
     """
 
     stamp: int
@@ -129,7 +135,11 @@ def encode_records(rows: Rows, flags: Rows) -> bytes:
 
 
 def decode_records(data: bytes) -> tuple[Rows, Rows, Rows]:
-    """Return the intact changes, oldest first, with their flags and their indices in ``data``."""
+    """Parse the log file's puts and deletes, skipping corrupt records.
+
+    Return three arrays, oldest first: the (key, timestamp) rows, their IS_DELETE and IS_OWN flags, and their record numbers in
+    ``data``.
+    """
     whole = data[: len(data) - len(data) % RECORD_BYTES]
     records = np.frombuffer(whole, np.int64).reshape(-1, ROW_WORDS + 1)
     indices = np.flatnonzero(records[:, ROW_WORDS] & ~_FLAGS == _compute_checks(records))

@@ -22,8 +22,9 @@ class Scope:
 
     Attributes:
         tenant: Only the tenant with this ID, as in disk records.
-        weights: Only the fingerprint with this digest.
-        marker: Only the values whose heads have this marker. It excludes the other fields.
+        weights: Only the model whose fingerprint has this digest.
+        marker: Only the client values whose first block's key contains these bytes, which identify a tenant. If this is set, the
+            other fields must not be.
     """
 
     tenant: int | None = None
@@ -31,7 +32,7 @@ class Scope:
     marker: bytes = b""
 
     def covers(self, weights: str, tenant: int) -> bool:
-        """Return whether the scope has all blocks of a tenant in a pool with these weights."""
+        """Return whether an erase of this scope removes all of a tenant's blocks for the model whose digest is ``weights``."""
         return not self.marker and self.weights in ("", weights) and self.tenant in (None, tenant)
 
 
@@ -64,11 +65,12 @@ class Floor:
 class Floors:
     """The latest erase record of each scope, such as a tenant or a model. Other threads may read it.
 
-    Each has a *cutoff*, which is at least its stamp: the copies that this sidecar made before then are dead. It is later if the
-    sidecar heard of the floor late, and may have copied dead blocks between its tiers in the meantime.
+    Each record has a *cutoff*: the copies that this sidecar made before that timestamp count as erased. The cutoff is the time of
+    the erase, or later if the sidecar learned of the erase late and may have copied erased blocks between its tiers in the
+    meantime.
 
     Attributes:
-        version: Counts the changes.
+        version: Increases whenever a record is added or changed.
     """
 
     def __init__(self) -> None:
@@ -111,7 +113,11 @@ class Floors:
         return True
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
-        """Return the erase records that cover a block. ``root`` is its key if it has no parent, and so may start a value."""
+        """Return the erase records that cover a block.
+
+        Pass the block's key as ``root`` if it has no parent. It may then be the first block of a client's value, which a
+        ``remove_all`` can cover too.
+        """
         found: list[Floor] = []
         if self._by_owner:
             owners = (("", None), ("", tenant), (weights, None), (weights, tenant))

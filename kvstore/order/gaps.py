@@ -1,4 +1,7 @@
-"""Records which changes a sidecar may lack, because they have left the logs or were lost in a crash. Pure (no I/O)."""
+"""Records which puts and deletes a sidecar may have missed, because the bounded logs dropped them or a crash lost them.
+
+Pure (no I/O).
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,11 @@ _MAX_FOLLOWED_LOGS = 4096
 
 
 def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
-    """Return whether a value may have been replaced or deleted by unknown changes, the latest of which had these timestamps.
+    """Return whether a stored value may have been replaced or deleted by a change that this sidecar has missed.
 
-    Earlier releases do not mark their immutable values, and an upgrade must not cost those.
+    ``last_put`` and ``last_delete`` are the timestamps of the latest missed put and delete. Missed puts do not invalidate
+    immutable values, nor values that an earlier kvferry release stored: those may be immutable without being marked so, and an
+    upgrade must not discard them.
     """
     if version.stamp < last_delete:
         return True
@@ -28,12 +33,12 @@ def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
 
 @dataclass(slots=True)
 class DiskGaps:
-    """The changes that left the logs while one format of one pool's disk was closed or out of service.
+    """The puts and deletes that a pool's disk files have missed, because the logs dropped them while the files were not in use.
 
     Attributes:
-        applied: The stamp up to which the format has followed the logs.
-        own: The stamps of the last put and the last delete of this sidecar that it has missed.
-        fleet: The stamps of the last put and the last delete of any sidecar that it has missed.
+        applied: The timestamp up to which the logged puts and deletes have been applied to the files.
+        own: The timestamps of the last missed put and the last missed delete that this sidecar made.
+        fleet: The timestamps of the last missed put and the last missed delete that any sidecar made.
     """
 
     applied: int = 0
@@ -54,10 +59,11 @@ class DiskGaps:
 
 
 class FollowedLogs:
-    """How far a sidecar has received the changes that each other sidecar has made.
+    """How far a sidecar has received the puts and deletes that each other sidecar has made.
 
     Attributes:
-        stamps: For the ID of a peer's logs, the stamps up to which its puts and its deletes have arrived or are known to be lost.
+        stamps: For the ID of a peer's logs, the timestamps up to which its puts and its deletes have arrived or are known to be
+            lost.
     """
 
     def __init__(self) -> None:
@@ -81,10 +87,10 @@ class PutLease:
     After a crash, any lost put is known to be older than the period's end.
 
     Attributes:
-        end: The stamp at which the latest lease ends.
-        saved: The latest end that a disk has.
-        closed: The latest end up to which no put can be lost any more.
-        last_put: The stamp of the latest put that needed a lease.
+        end: The timestamp at which the latest such period (lease) ends.
+        saved: The latest value of ``end`` that has been written to a disk.
+        closed: The end of the latest lease whose puts are all on disk, so that a crash cannot lose them.
+        last_put: The timestamp of the latest put that needed a lease.
         is_stuck: No disk could save the lease, so puts do not wait for it.
     """
 

@@ -1,4 +1,4 @@
-"""The messages of SyncOrder, Erase and RemoveValues. daemon.proto documents their fields."""
+"""The messages of the sidecar's SyncOrder, Erase and RemoveValues RPCs. daemon.proto documents their fields."""
 
 from __future__ import annotations
 

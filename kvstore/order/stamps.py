@@ -1,4 +1,7 @@
-"""The fleet's clock. A *stamp* is a reading of it in nanoseconds, and 0 is the stamp of what earlier releases stored."""
+"""The clock that all sidecars share to order puts, deletes and erases.
+
+A *stamp* is a reading of it in nanoseconds. Data that earlier kvferry releases stored has the stamp 0.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,9 @@ MAX_STAMP = 7 << 60  # The highest valid timestamp, in the year 2225. It leaves 
 
 
 class FleetClock:
-    """Starts at the stamp ``start``, runs with a monotonic clock, and jumps ahead to every later stamp that it sees.
+    """A clock that starts at ``start`` nanoseconds, advances monotonically, and jumps ahead to any later timestamp that it sees.
 
-    Sidecars that have met therefore agree to within a message's latency, whatever their hosts' clocks show.
+    Sidecars that have exchanged messages therefore agree to within a message's latency, whatever their hosts' clocks show.
     """
 
     def __init__(self, clock: Clock, start: int) -> None:
@@ -34,5 +37,5 @@ class FleetClock:
             self._offset = max(self._offset, stamp - int(self._clock.now() * SECOND))
 
     def to_monotonic(self, stamp: int) -> float:
-        """Return the reading of the monotonic clock, in seconds, that corresponds to a stamp."""
+        """Convert a timestamp on the sidecars' shared clock to this host's monotonic clock, in seconds."""
         return (stamp - self._offset) / SECOND
