@@ -52,7 +52,8 @@ _EXTRA_EVICTION_FRACTION = 1 / 256
 _MAX_EXTRA_EVICTIONS = 1024
 
 # New blocks are protected from eviction, so that the disk or bucket can copy them, until this fraction of the pool has been
-# evicted after them. Blocks that write-back caching delays are added to that.
+# evicted after them. With write-back caching, the protection is longer by the number of blocks that the disk waits before it
+# writes one.
 _COPY_WINDOW_FRACTION = 1 / 4
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
@@ -66,10 +67,11 @@ class BlockPool:
         """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
         self._size = blocks
         self._holds: dict[OwnerId, Hold] = {}
-        # Holds on engine-allocated blocks, as (blocks, deadline, start, bit mask), that are not in the block table yet. They are
-        # entered lazily, because most end before anything needs their records.
+        # The blocks that the engine allocated itself and that an owner has claimed, as (blocks, deadline, start time, bit mask)
+        # by owner. They are entered in the block table only on demand, because most claims end before anything reads the table.
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
-        self._claimed = 0  # A bit mask of the blocks in _claims.
+        # A bit mask of the engine-allocated blocks that are in use but have not been entered in the block table yet.
+        self._claimed = 0
         self._spare = min(int(blocks * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
         self.policy = S3Fifo(blocks) if policy is None else policy
         # Use the native core only for the built-in policies themselves. It would bypass whatever a subclass overrides.
@@ -98,17 +100,17 @@ class BlockPool:
 
     @property
     def num_unprotected(self) -> int:
-        """Number of blocks that can be allocated without evicting a pinned or retained one."""
+        """Number of blocks that can be allocated without evicting a pinned one, or one that a request asked to keep."""
         return self.available + self._table.count_kept() - self._table.count_protected()
 
     @property
     def num_retained(self) -> int:
-        """Number of cached blocks without a pin that a retention protects."""
+        """Number of unpinned cached blocks that are protected from eviction because a request asked to keep them for a time."""
         return self._table.count_retained()
 
     @property
     def tree(self) -> Tree:
-        """A live view of the stored blocks and their links. Do not modify it."""
+        """A live view of the prefix tree: the stored blocks with their parents and children. Do not modify it."""
         return self._table.tree
 
     @property
@@ -129,7 +131,10 @@ class BlockPool:
 
     @property
     def slots(self) -> Sequence[Block]:
-        """A live, read-only view of all blocks by ID. Blocks held through :meth:`claim` appear only on the next access."""
+        """A live, read-only view of all blocks' metadata, by block ID.
+
+        Blocks that are claimed later with :meth:`claim` are recorded lazily, so read this property again to see them as held.
+        """
         self._record_claims()
         return self._table.slots
 
@@ -159,7 +164,7 @@ class BlockPool:
         return self._holds[owner].since
 
     def is_quarantined(self, owner: OwnerId) -> bool:
-        """Return whether the owner's blocks are in quarantine."""
+        """Return whether the owner has ended, but its blocks stay reserved because a peer may still access them."""
         hold = self._holds.get(owner)
         return hold is not None and hold.state is HoldState.QUARANTINE
 
@@ -196,13 +201,14 @@ class BlockPool:
         counts: bool = True,
         replaces: OwnerId | None = None,
     ) -> Acquired:
-        """Give a new owner the longest stored prefix of ``keys``, followed by newly allocated blocks.
+        """Give a new owner, such as a request, the longest stored prefix of ``keys``, followed by newly allocated blocks.
 
         Args:
             blocks: Total number of blocks, including the shared prefix.
             deadline: When the hold expires. With None, it lasts as long as the attached worker.
             counts: Whether the eviction policy counts this as a cache hit. Pass False for background work.
-            replaces: A lease on the start of ``keys``, whose blocks pass to the owner. Any other hold is left alone.
+            replaces: An owner that holds the first blocks of ``keys`` for reading with a deadline (a lease). Its lease ends, and
+                the blocks pass to ``owner``. It is ignored if it holds anything else.
 
         Raises:
             OutOfBlocksError: Too few blocks are free.
@@ -268,8 +274,9 @@ class BlockPool:
     ) -> tuple[BlockId, ...]:
         """Hold the longest stored prefix of ``keys`` for reading until ``deadline``, and return its blocks.
 
-        A cache miss creates no hold. :meth:`renew` extends the lease. ``counts`` has the same meaning as in :meth:`acquire`.
-        With ``extends``, the owner may already have a lease on the start of ``keys``.
+        On a cache miss, the owner holds nothing. :meth:`renew` postpones the deadline. ``counts`` says whether the eviction
+        policy counts this as a cache hit. If ``extends`` is set, the owner may already have leased the first blocks of ``keys``,
+        and that lease grows.
 
         Raises:
             ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
@@ -319,7 +326,7 @@ class BlockPool:
             self._holds[owner].retention_seconds = seconds
 
     def retention_of(self, owner: OwnerId) -> float:
-        """Return the seconds that :meth:`retain` set for the owner, or 0."""
+        """Return for how many seconds the owner's blocks will be protected from eviction after it releases them, or 0."""
         return self._holds.get(owner, _NO_HOLD).retention_seconds
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
@@ -334,7 +341,8 @@ class BlockPool:
         """Publish the owner's fully written blocks in the prefix cache, each under its key.
 
         If another block already has a key, lookups keep finding that block. Sealing a block again under the same key is a no-op,
-        even if it is shared, because a worker that adopts a grant does not know which of its blocks are shared.
+        even if it is shared, because a worker that takes over the blocks of an incoming transfer does not know which of them came
+        from the prefix cache.
 
         Args:
             after: Parent key of the owner's first block, if the hold does not start at the first token.
@@ -362,7 +370,10 @@ class BlockPool:
         self._table.store(blocks, keys, parents, places, self._now)
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Link the stored window or state blocks ``keys`` to the prefix that ends at ``boundary``, whose pin covers them."""
+        """Link a hybrid model's stored sliding-window or state blocks, ``keys``, to the prefix ending at ``boundary``.
+
+        If that prefix is pinned, they are pinned too, unless that would exceed the limit on pins.
+        """
         self._table.tree.add_tail(boundary, keys)
         if boundary in self.pinned and (pin := self.stored()[boundary].pin):
             with contextlib.suppress(OutOfBlocksError):
@@ -426,7 +437,9 @@ class BlockPool:
         return min((time for time in (due and due[1], self._table.next_expiry()) if time is not None), default=None)
 
     def pin(self, keys: Collection[BlockKey], pin: Pin) -> int:
-        """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are.
+        """Pin the stored blocks among ``keys`` and their ancestors against eviction, and return how many blocks that covers.
+
+        A hybrid model's sliding windows and recurrent states at ``keys`` are pinned too.
 
         A hard pin is never downgraded. Raises OutOfBlocksError if hard pins would cover more than half of the pool.
         """
@@ -441,7 +454,10 @@ class BlockPool:
         return self._table.unpin_prefix(last, self._now)
 
     def forget_pin(self, key: BlockKey) -> bool:
-        """Stop listing the prefix at ``key`` as pinned, and return whether it was. Its blocks stay pinned for longer prefixes."""
+        """Remove ``key`` from the list of pinned prefixes' last keys, and return whether it was listed.
+
+        No block is unpinned, because longer pinned prefixes may need the blocks.
+        """
         found = key in self._table.pinned
         self._table.pinned.discard(key)
         return found
@@ -453,7 +469,8 @@ class BlockPool:
     def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
         """Remove ``keys`` and their descendants from the cache if only the quarantined ``owners`` hold them. Return the count.
 
-        The blocks stay in quarantine, but lookups no longer find them. Hard-pinned blocks are skipped.
+        The blocks stay reserved because a peer may still access them, but lookups no longer find them. Hard-pinned blocks are
+        skipped.
         """
         holds = {self._holds[owner]: self._holds[owner].index_blocks() for owner in owners}
         found = [
@@ -469,7 +486,10 @@ class BlockPool:
         return len(found)
 
     def count_attainable(self, keys: Sequence[BlockKey], since: float) -> int:
-        """Return how many leading ``keys`` could be in the pool at once if the holds that began after ``since`` ended."""
+        """Return how many leading ``keys`` could fit in the pool at once after recent owners have released their blocks.
+
+        Owners that acquired their blocks by the time ``since``, and quarantined ones, are assumed to keep them.
+        """
         lasting = (hold for hold in self._holds.values() if hold.since <= since or hold.state is HoldState.QUARANTINE)
         taken = {block for hold in lasting for block in hold.blocks}
         prefix = stored_prefix(self.stored(), keys)
@@ -477,7 +497,7 @@ class BlockPool:
         return min(len(keys), self.usable - len(taken) + num_there)
 
     def count_idle(self, step: int, now: float, seconds: float) -> int:
-        """Return how many of every ``step``-th block have been idle for ``seconds``. See :meth:`Block.is_idle`."""
+        """Sample every ``step``-th block, and count the unprotected ones that have been cached for ``seconds`` without a hit."""
         return self._table.count_idle(step, now, seconds)
 
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
@@ -492,9 +512,9 @@ class BlockPool:
         return self._table.tree.stored
 
     def stored_prompts(self, known: Collection[BlockKey] = ()) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the key chains of the cached prefixes, most recently used first. O(prefixes + blocks held or returned).
+        """Return the block keys of each cached prefix, most recently used prefix first. O(prefixes + blocks held or returned).
 
-        A chain is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
+        A prefix is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
         thousands of conversations may repeat one long shared prefix. The native core returns fewer if they are long.
         """
         return self._table.list_prompts(known)
@@ -512,15 +532,19 @@ class BlockPool:
         return self.tree.journal.since(position) or take_snapshot(self._table)
 
     def read_changes(self, position: int, max_events: int) -> Changes:
-        """Like :meth:`changes`, but in batches of about ``max_events``. The reader has caught up at :attr:`position`.
+        """Return about ``max_events`` of the blocks stored and removed since the journal ``position``.
 
-        A large snapshot spans several batches, and only the first sets ``is_snapshot``. Until it ends, positions are negative,
-        blocks come in any order, and an event may repeat or remove a key that was not listed.
+        The reader has caught up when the returned position equals :attr:`position`. A reader that is new or too far behind gets a
+        snapshot of all blocks. A large snapshot spans several batches, and only the first sets ``is_snapshot``. Until it ends,
+        positions are negative, blocks come in any order, and an event may repeat or remove a key that was not listed.
         """
         return read_changes(self._table, position, max_events)
 
     def scan_keys(self, tenant: Namespace | None = None) -> Iterator[list[BlockKey]]:
-        """Yield the stored keys, or those of one tenant, in short batches. The pool may change between two, and needs no lock."""
+        """Yield the stored keys, or those of one tenant, in short batches.
+
+        The pool may change between batches, and the caller need not lock it.
+        """
         for start in range(0, self._size, SCAN_BLOCKS):
             yield self._table.list_keys(start, SCAN_BLOCKS, tenant)
 
@@ -542,7 +566,7 @@ class BlockPool:
         return self._table.find_prefix(chain) or []
 
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
-        """Return how many leading ``blocks`` the owner has already leased, or 0 if it holds anything else."""
+        """Return how many blocks the owner has leased for reading, if they are the start of ``blocks``, and otherwise 0."""
         hold = self._holds.get(owner, _NO_HOLD)
         leading = blocks if len(blocks) == hold.shared else blocks[: hold.shared]
         return hold.shared if hold.state is HoldState.TIMED and hold.blocks == leading else 0
@@ -564,7 +588,10 @@ class BlockPool:
             )
 
     def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
-        """Return the initial state of a new hold. Raises ProtocolError if the owner already has one."""
+        """Return the state in which a new owner holds its blocks: TIMED with a deadline, and BOUND to the worker without one.
+
+        Raises ProtocolError if the owner already holds blocks.
+        """
         self._record_claims()
         event = HoldEvent.ACQUIRED if deadline is None else HoldEvent.ACQUIRED_WITH_DEADLINE
         return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
@@ -597,7 +624,10 @@ class BlockPool:
         counts: bool = True,
         replaces: OwnerId | None = None,
     ) -> Hold:
-        """Create a hold on a stored prefix. ``keys`` starts with those of its blocks."""
+        """Make ``owner`` a reader of the stored blocks ``prefix``, and return the record of what it holds.
+
+        ``keys`` must start with the keys of those blocks.
+        """
         hold = Hold(now, len(prefix), [], {}, [], state, namespace)
         num_leased = 0
         if replaces is not None and (num_leased := self._count_leased(replaces, prefix)):
@@ -628,7 +658,7 @@ class BlockPool:
         return 0 <= block < self._size and self._table.are_empty((block,)) and not self._claimed >> block & 1
 
     def _record_claims(self) -> None:
-        """Enter the holds that :meth:`claim` has deferred into the block table, as ordinary holds."""
+        """Enter the engine-allocated blocks that owners have claimed into the block table, which is done lazily to save time."""
         if not self._claims:
             return
         claims = self._claims

@@ -1,4 +1,4 @@
-"""Aggregates the slots of a tier into the cells of a block map.
+"""Builds the dashboard's block map of a storage tier: a grid in which each cell summarizes a range of block slots.
 
 The encoding is that of BlockMap in admin.proto. Pure (no I/O).
 """
@@ -37,7 +37,10 @@ __all__ = [
 S = TypeVar("S")
 
 MAX_CELLS = 8192
-"""The maximum number of cells in a map, and of slots that it samples. Its cost is thus independent of the tier's size."""
+"""The maximum number of cells in the dashboard's block map, and of slots that it samples.
+
+Its cost is thus independent of the tier's size.
+"""
 
 DEFAULT_CELLS = 256
 _SAMPLES_PER_CELL = 8
@@ -47,7 +50,7 @@ _PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")
 
 
 class CellState(IntEnum):
-    """The state of a slot. A cell shows the highest state among its slots."""
+    """The state of a block slot in the dashboard's block map. A cell that covers several slots shows their highest state."""
 
     EMPTY = 0
     CACHED = 1
@@ -62,7 +65,10 @@ _HELD_STATES: dict[BlockState, int] = {state: CellState[state.name] for state in
 
 @dataclass(frozen=True, slots=True)
 class Columns:
-    """One value per slot for each property. A property that the tier does not record is empty."""
+    """The properties of the block slots that the dashboard's block map samples, as one sequence per property.
+
+    A sequence is empty if the storage tier does not record that property.
+    """
 
     states: Sequence[int]
     namespaces: Sequence[Namespace | None]
@@ -72,7 +78,7 @@ class Columns:
 
 
 def describe_blocks(blocks: Sequence[Block], now: float) -> Columns:
-    """Describe blocks in host memory."""
+    """Return the state, namespace, idle time, hits and key of blocks in host memory, for the dashboard's block map."""
     read = partial(blocks[0].read_column if blocks else Block.read_column, blocks)
     keys = read("key")
     states = read("state")
@@ -90,7 +96,7 @@ def describe_blocks(blocks: Sequence[Block], now: float) -> Columns:
 
 
 def describe_records(records: Sequence[Record | None], tenants: Mapping[int, Namespace]) -> Columns:
-    """Describe disk slots. ``tenants`` has the known names of the tenant IDs in their records."""
+    """Return the state, tenant and key of disk slots, for the dashboard's block map. ``tenants`` maps tenant IDs to names."""
     return Columns(
         [CellState.CACHED if each else CellState.EMPTY for each in records],
         [tenants.get(each.tenant) if each else None for each in records],
@@ -99,7 +105,10 @@ def describe_records(records: Sequence[Record | None], tenants: Mapping[int, Nam
 
 
 def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks) -> TierMap:
-    """Map the wanted range of ``slots``, which is clipped to their number."""
+    """Summarize a tier's block ``slots`` as the cells of the dashboard's block map.
+
+    ``wanted`` gives the range of slots, which is clipped to those that exist, and the maximum number of cells.
+    """
     end = min(wanted.end or len(slots), len(slots))
     start = min(wanted.start, end)
     if start == end:
@@ -111,7 +120,8 @@ def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], C
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]
-    if positions[-1] < start_of_last:  # The last cell can be narrower than the stride.
+    # The map's last cell can be narrower than the sampling stride, so add a sample for it if it got none.
+    if positions[-1] < start_of_last:
         positions = np.append(positions, start_of_last)
         sample = [*sample, slots[start_of_last]]
     columns = describe(sample)

@@ -42,7 +42,7 @@ class Cache:
         self._stored = self.tree.stored
         self._prefixes = Prefixes(self._stored, blocks)
         self.retained = Retained()
-        """The cached blocks without a pin whose retention has not ended."""
+        """The unpinned cached blocks that a request has asked to keep until a time that has not come yet."""
         # The pinned blocks that no owner holds, by their kind of pin.
         self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}
         self._hard_pins = 0
@@ -90,11 +90,17 @@ class Cache:
         return self._prefixes.find(keys, self._journal.position)
 
     def store(self, block: Block, key: BlockKey, parent: BlockKey | None, place: int) -> None:
-        """Store a held block under ``key``, unless another block has that key. ``place`` is its index in the owner's hold."""
+        """Store a held block under ``key``, unless another block has that key.
+
+        ``place`` is its index among its owner's blocks.
+        """
         self.tree.add([(block, key, parent, place)])
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
-        """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
+        """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``.
+
+        Call this before marking them as held, because only blocks that are still FREE are taken out of the eviction queues.
+        """
         self.dequeue([block for block in blocks if block.state is _FREE])
         if counts:
             self.count_hits(blocks)
@@ -117,7 +123,7 @@ class Cache:
         self._policy.remove(plain)
 
     def count_hits(self, blocks: Iterable[Block]) -> None:
-        """Record a hit on blocks that are exempt from eviction."""
+        """Count a cache hit on each of ``blocks``, which must already have been taken out of the eviction queues."""
         for block in blocks:
             block.hits += 1
             if block.uses < _MAX_USES:
@@ -126,16 +132,18 @@ class Cache:
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
         """Cache a block that duplicated an existing key when it was written, if the original has been evicted since.
 
-        ``copy`` is at index ``place`` of ``hold``. Call this for parents before children, as with :meth:`store`.
+        The duplicate, ``copy``, is at index ``place`` among its owner's blocks, ``hold``. Call this for a prefix's blocks in
+        token order.
         """
         key = hold.keys[place]
         if key is not None:
             self.store(copy, key, hold.parent(place), place)
 
     def use_copied(self, copy: Block, hold: Hold, place: int, let_go: dict[Block, None]) -> None:
-        """On release of the duplicate block ``copy``, credit its use to the block that is stored under its key.
+        """Count a use of the block that is stored under a key, when an owner releases ``copy``, its own duplicate of that block.
 
-        If that is a different, cached block, it is added to ``let_go`` so that the caller requeues it for eviction.
+        If the stored block is not ``copy`` and no owner holds it, it is added to ``let_go``, the blocks that the caller will
+        queue for eviction again.
         """
         keys = hold.keys
         key = keys[place]
@@ -151,7 +159,8 @@ class Cache:
             block.uses = max(block.uses, self._stored[child].uses)
             block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
-                # This block replaces an evicted parent of a pinned block. Its pin was soft, because hard pins are never evicted.
+                # This block replaces the evicted parent of a pinned block, so it inherits that parent's pin. The pin must have
+                # been soft, because blocks with a hard pin are never evicted.
                 block.pin = Pin.SOFT
 
     def add_released(self, blocks: Collection[Block], now: float) -> None:
@@ -178,9 +187,10 @@ class Cache:
         self._make_evictable(plain, now)
 
     def end_retention(self, now: float, exempt: Container[Namespace] | None = None) -> list[Block]:
-        """Hand retained blocks to the eviction policy, and return them.
+        """Make blocks evictable again whose retention (a time for which a request asked to keep them) has ended, and return them.
 
-        These are the expired ones and, if the tenants with a quota are given as ``exempt``, those beyond the others' share.
+        ``exempt``, if given, has the tenants with a quota. Retention then also ends early for the other tenants' blocks, as far
+        as they together exceed MAX_RETAINED_FRACTION of the pool.
         """
         ended = self.retained.take_expired(now)
         if exempt is not None:
@@ -208,7 +218,10 @@ class Cache:
         return self._policy.next_expiry()
 
     def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
-        """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are."""
+        """Pin the stored blocks among ``keys`` and their ancestors against eviction, and return how many blocks that covers.
+
+        A hybrid model's sliding windows and recurrent states at ``keys`` are pinned too.
+        """
         wanted = chains.find_with_ancestors(self._stored, keys, whole=True)
         ends = [key for key in keys if key in wanted]
         tails = {key: self.tree.tails[key] for key in ends if key in self.tree.tails}
@@ -223,7 +236,10 @@ class Cache:
         return len(wanted)
 
     def unpin_prefix(self, last: BlockKey, now: float) -> list[Block]:
-        """Unpin the blocks up to ``last`` and its tail, except those that other pins need. Returns them children first."""
+        """Unpin the prefix that ends at ``last``, including a hybrid model's window or state there.
+
+        Blocks that other pinned prefixes need stay pinned. Returns the unpinned blocks, children first.
+        """
         tail = self._pinned_tails.get(last, ())
         self._forget_pins((last,))
         needed = self.pinned.union(*self._pinned_tails.values())
@@ -258,7 +274,7 @@ class Cache:
         """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
 
         ``blocks`` usually includes the descendants already. However, blocks received from a peer have no namespace until a
-        request uses them, and a shorter request assigns only the start of such a chain.
+        request uses them, so a request that uses only the start of such a prefix leaves descendants outside the namespace.
         """
         keys = {block.key for block in blocks if block.key is not None}
         if sum(map(len, map(self.tree.get_children, keys))) > sum(block.parent in keys for block in blocks):
@@ -280,7 +296,7 @@ class Cache:
         return self._remove(found)
 
     def prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the key chains of the most recently used cached prefixes whose last keys are not in ``known``."""
+        """Return the block keys of the most recently used cached prefixes, except those whose last key is in ``known``."""
         ends: dict[Block, None] = {}
         for leaf in self.tree.leaves:
             block: Block | None = leaf
@@ -377,7 +393,7 @@ class Cache:
 
 
 def require_room_for_pins(more: int, num_pinned: int, num_blocks: int) -> None:
-    """Raise OutOfBlocksError unless a pool with ``num_pinned`` hard pins may have ``more``."""
+    """Raise OutOfBlocksError if hard-pinning ``more`` blocks, beside the ``num_pinned`` ones, would pin over half of the pool."""
     limit = int(num_blocks * _MAX_HARD_PIN_FRACTION)
     if num_pinned + more > limit:
         raise OutOfBlocksError(

@@ -39,7 +39,7 @@ def stored_prefix(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) ->
 def find_with_ancestors(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool = False) -> dict[BlockKey, L]:
     """Return the stored blocks among ``keys`` and their ancestors, parents before children. O(blocks found).
 
-    With ``whole``, omit chains that have a missing ancestor, because no lookup can reach them.
+    If ``whole`` is set, omit blocks that have a missing ancestor, because no lookup can reach them.
     """
     found: dict[BlockKey, L] = {}
     broken: set[BlockKey] = set()
@@ -48,7 +48,7 @@ def find_with_ancestors(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], 
         key: BlockKey | None = last
         while key is not None and key not in found and key not in broken and (block := stored.get(key)) is not None:
             if len(chain) == len(stored):
-                break  # An engine has supplied keys that form a cycle.
+                break  # Stop walking up the parents, because an engine has supplied keys that form a cycle.
             chain.append((key, block))
             key = block.parent
         if not whole or key is None or key in found:
@@ -74,9 +74,10 @@ def walk_evictable(
     may_go: Callable[[Block], bool],
     leaves: Iterable[Block] | None = None,
 ) -> Iterator[Block]:
-    """Yield each block that ``may_go`` accepts along with all of its descendants: oldest prefix first, children before parents.
+    """Yield the blocks that can be evicted: those that ``may_go`` accepts, if it also accepts all of their descendants.
 
-    ``continued`` maps each key to its number of stored children. ``leaves`` saves the search for the blocks without any.
+    The oldest prefix comes first, and children come before parents. ``continued`` maps each key to its number of stored children.
+    ``leaves``, if given, are the childless blocks to start from, which saves searching for them.
     """
     num_yielded: Counter[BlockKey | None] = Counter()
     for end in (block for key, block in stored.items() if key not in continued) if leaves is None else leaves:

@@ -7,7 +7,8 @@ from itertools import starmap
 from kvferry.kvstore.pool.journal import Changes, Stored
 from kvferry.kvstore.pool.table import BlockTable
 
-# During a listing, a position is negative and holds both the journal position and the next block ID, in its low bits.
+# While a reader receives a snapshot in batches, its position is a negative number that packs the journal position and the next
+# block ID to list. The block ID takes this many low bits.
 _ID_BITS = 32
 # One call scans at most this many batches of block IDs, which bounds its time in the empty parts of a large pool.
 _MAX_SCANNED_BATCHES = 64

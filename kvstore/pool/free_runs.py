@@ -24,12 +24,14 @@ class FreeRuns:
     Run boundaries are found by scanning a byte map (3 µs per 100,000 blocks), and the best fit by bisecting the distinct run
     lengths. There are at most sqrt(2 * size) of those, or 447 for 100,000 blocks.
 
-    The index of runs is built by the first :meth:`take`, so a pool whose engine chooses the blocks never pays for it.
+    The index of runs (ranges of consecutive free blocks) is built by the first :meth:`take`, so a pool whose engine chooses the
+    blocks never pays for it.
     """
 
     def __init__(self, size: int) -> None:
         self._is_free = bytearray(_FREE * size + _USED)  # One byte per block, plus a sentinel that is never free.
-        # First blocks of the runs of each length. A plain dict would scan deleted entries to find its first item.
+        # For each length, the first block of every free run of that length. They are in an OrderedDict, because a plain dict
+        # would scan deleted entries to find its first item.
         self._run_starts: dict[int, OrderedDict[int, None]] = {}
         self._lengths: list[int] = []  # The distinct lengths of the free runs, in ascending order.
         self._num_free = size
@@ -109,7 +111,10 @@ class FreeRuns:
         self._num_free += len(blocks) if is_free else -len(blocks)
 
     def _find(self, count: int) -> range:
-        """Return the start of the shortest run that fits ``count`` blocks, or the longest run. Raises IndexError if empty."""
+        """Return the first ``count`` blocks of the shortest free run that has that many, or else the whole longest run.
+
+        Raises IndexError if no block is free.
+        """
         length = self._lengths[min(bisect_left(self._lengths, count), len(self._lengths) - 1)]
         first = next(iter(self._run_starts[length]))
         return range(first, first + min(count, length))

@@ -19,7 +19,10 @@ _BLOCKS_PER_EVENT = 16
 
 
 def count_max_events(num_blocks: int) -> int:
-    """Return the capacity of the native core's journal. It grows with the pool, as does the cost of falling behind."""
+    """Return how many events the native core's journal keeps for a pool of ``num_blocks`` blocks.
+
+    A larger pool gets more, because a reader that falls behind the journal must list the whole pool again.
+    """
     return max(_MAX_EVENTS, num_blocks // _BLOCKS_PER_EVENT)
 
 
@@ -91,7 +94,10 @@ class Journal:
         return Changes(position + len(events), tuple(events))
 
     def read(self, position: int, max_events: int = sys.maxsize) -> Iterator[tuple[BlockKey, BlockKey | Removal | None]] | None:
-        """Return the events from ``position`` on as pairs of a key and its parent or eviction cause, which is cheaper."""
+        """Return the events from ``position`` on as (key, parent key or eviction cause), or None if they have left the journal.
+
+        These pairs are cheaper to create than event objects.
+        """
         columns = self.read_columns(position, max_events)
         return None if columns is None else zip(*columns, strict=True)
 

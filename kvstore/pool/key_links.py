@@ -16,17 +16,22 @@ from kvferry.kvstore.pool.key_map import create_key_map
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
-# The table of links is pruned only above this size. This leaves time for a block that was just looked up to be computed and
-# stored.
+# The table that maps a block's key to its keys on other ranks drops blocks that are not stored, but only above this size. That
+# leaves time for a block that was just looked up to be computed and stored.
 _MIN_LINKS = 1 << 16
-# Engine hashes only locate blocks in the GPU cache, so recent ones suffice. This many cover 8 million tokens, in 21 MB.
+# How many of the engine's own block hashes are remembered. They only serve to locate blocks in the GPU cache, so recent ones
+# suffice. This many cover 8 million tokens, in 21 MB.
 _MAX_ENGINE_HASHES = 1 << 19
 _ENGINE_HASH_BYTES = 8
 
 
 @dataclass(slots=True)
 class RankGroup:
-    """The store pools of one engine on this host by local rank, and the key chains that only some of them have reported."""
+    """The state that one engine's ranks on this host share, to match up their different keys for the same blocks.
+
+    ``members`` has each local rank's key table. ``pending`` has each request's block keys by rank, until all ranks have reported
+    them.
+    """
 
     tp_size: int = 1
     members: dict[int, KeyLinks] = field(default_factory=dict)
@@ -37,7 +42,7 @@ class KeyLinks:
     """Maps one pool's block keys to the other ranks' keys and the engine's hashes. Only the first rank's pool stores any.
 
     Attributes:
-        is_stored: Returns whether the pool has a key. Links of other keys are dropped over time.
+        is_stored: Returns whether the pool stores a key's block. Mappings of keys that it does not store are dropped over time.
         salt: The extra key that the engine last hashed into its block keys, or "".
     """
 
@@ -56,7 +61,10 @@ class KeyLinks:
         group.tp_size = tp_size
 
     def record(self, request: str, keys: Sequence[BlockKey], engine_hashes: Sequence[bytes] = ()) -> None:
-        """Record this rank's keys for a request or copy that has the same ID on every rank."""
+        """Record this rank's block keys for ``request``, the ID that a request or copy has on every rank.
+
+        Once all ranks have done so, their keys are matched by position.
+        """
         group = self._group
         if engine_hashes and not self._rank:
             self._engine_hashes.append_all(keys, engine_hashes)

@@ -32,7 +32,7 @@ _CAUSE = struct.Struct("<BBd")
 
 
 class Misses:
-    """Records the miss reason of the ``most`` keys that became unavailable most recently."""
+    """Remembers why blocks became unavailable, to explain cache misses. ``most`` is the number of recent keys that it keeps."""
 
     def __init__(self, most: int = _MAX_KEYS) -> None:
         self._max_keys = most

@@ -93,7 +93,7 @@ class ObjectTable(BlockTable):
         return taken
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        # Skip the per-block check if the whole pool is empty, as a transfer pool usually is.
+        # Skip the per-block check if the whole pool is empty, as one that serves only KV hand-offs usually is.
         return len(self._empty) == len(self.slots) or self._empty.has(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
@@ -201,7 +201,10 @@ class ObjectTable(BlockTable):
         self._move_count(len(cached), BlockState.FREE, leased)
 
     def _remove_reader(self, blocks: Iterable[BlockId], now: float) -> list[Block]:
-        """Remove a reader that is not in quarantine from stored blocks. Return the blocks that have no holder left."""
+        """Drop one reader's reference to each of the stored ``blocks``, and return the blocks that have no holder left.
+
+        The reader must not be quarantined.
+        """
         entries = self.slots
         free = BlockState.FREE
         cached = []
@@ -220,7 +223,10 @@ class ObjectTable(BlockTable):
         return cached
 
     def _free_unsealed(self, hold: Hold) -> None:
-        """Free an owner's blocks if none of them has a key. Such blocks cannot be shared, so all have the same state."""
+        """Free all of an owner's blocks, none of which may have a key.
+
+        Such blocks cannot be shared, so all have the same state.
+        """
         entries = self.slots
         free = BlockState.FREE
         if hold.blocks:
@@ -235,7 +241,8 @@ class ObjectTable(BlockTable):
 
     def _return_to_cache(self, hold: Hold, now: float) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        # The shared blocks at the start of the hold all have keys, unless they were written jointly or deleted meanwhile.
+        # The owner's leading blocks that came from the prefix cache take a faster path, because they all have keys. That is not
+        # certain if several owners wrote them together, or if they were deleted from the cache meanwhile.
         num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared
         entries = [self.slots[block] for block in hold.blocks[num_stored:]]
         keys = hold.keys
@@ -283,7 +290,11 @@ class ObjectTable(BlockTable):
         self._requeue(released, now)
 
     def _requeue(self, blocks: Collection[Block], now: float) -> int:
-        """Account for blocks that were released or unpinned, children before parents, and return their number."""
+        """Make released or unpinned ``blocks`` candidates for eviction under their tenants' quotas, and return their number.
+
+        ``blocks`` must list children before parents. This also ends retentions that have expired or exceed their share of the
+        pool.
+        """
         self.quotas.add_released(blocks)
         if self._cache.retained:
             self.quotas.add_released(self._cache.end_retention(now, self.quotas.limits))

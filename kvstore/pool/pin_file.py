@@ -1,7 +1,8 @@
 """The format of the file that keeps a pool's pins across restarts. Pure (no I/O).
 
-Each line is ``hard`` or ``soft``, the last key of a prefix in hex, and the keys of its tail, separated by spaces. Keys identify
-their model and namespace without revealing them, so a line from another pool matches no block.
+Each line is ``hard`` or ``soft``, the last key of a prefix in hex, and the keys of a hybrid model's sliding window or recurrent
+state for that prefix (its tail), separated by spaces. Keys identify their model and namespace without revealing them, so a line
+from another pool matches no block.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def format_pins(pins: Mapping[BlockKey, SavedPin]) -> bytes:
 
 
 def parse_pins(data: bytes) -> tuple[dict[BlockKey, SavedPin], list[int]]:
-    """Return the pins by their last key, and the numbers of the lines that are corrupt."""
+    """Parse a pin file. Return each pinned prefix's pin by its last block key, and the numbers of the corrupt lines."""
     pins: dict[BlockKey, SavedPin] = {}
     corrupt = []
     for number, line in enumerate(data.decode("utf-8-sig", "replace").lower().splitlines(), 1):

@@ -1,7 +1,8 @@
 """Predicts the hit ratio that a pool would have at other sizes. Pure (no I/O).
 
 A fixed fraction of all keys, chosen by hash, passes through a miniature pool of each size, which evicts by the real policy's
-estimates. A prediction is the measured hit ratio plus the difference between two miniatures, so their common error cancels.
+estimates. A prediction is the measured hit ratio plus the difference between the miniatures of the other size and of the actual
+size, so their common error cancels.
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ __all__ = ["SIZE_FACTORS", "HitPredictor"]
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _ACTUAL = SIZE_FACTORS.index(1.0)
 _ABSENT = len(SIZE_FACTORS)
-# The simulated miniature pool that stands for the actual size has at most this many keys.
+# Hit ratios are predicted by simulating scaled-down pools on a sample of keys. The one that represents the pool's actual size
+# holds at most this many keys.
 _MAX_SAMPLED = 256
-# The simulated pools evict in batches, whenever this fraction of the actual size has been added.
+# The simulated pools evict in batches, whenever the new keys amount to this fraction of the one that represents the real pool.
 _BATCH_FRACTION = 1 / 32
-_TIE_BREAK = 1e-13  # A key's value falls by this fraction per later release, so that the oldest of equal keys is evicted first.
+# A key's eviction score falls by this fraction for each key added after it, so that the oldest of equal keys is evicted first.
+_TIE_BREAK = 1e-13
 _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
 
@@ -36,7 +39,7 @@ class HitPredictor:
 
     Attributes:
         half_life_seconds: The time after which a lookup has half of its weight.
-        max_hash: It follows the keys whose CRC-32 is at most this.
+        max_hash: A key is in the sample if its CRC-32 is at most this.
     """
 
     def __init__(self, num_blocks: int, policy: Policy) -> None:
@@ -51,7 +54,8 @@ class HitPredictor:
         self._num_used_rows = 0
         self._free_rows: list[int] = []
         # For each sampled key, the index of the smallest simulated pool that has it. All larger ones have it too.
-        self._levels = np.full(num_rows + 1, _ABSENT, np.int8)  # The last row stands for unknown keys.
+        # The array has one extra element, which is always _ABSENT and is read for keys that no simulated pool has.
+        self._levels = np.full(num_rows + 1, _ABSENT, np.int8)
         self._classes = np.zeros(num_rows, np.intp)
         self._times = np.zeros(num_rows)
         self._sequence = np.zeros(num_rows, np.int64)
@@ -82,7 +86,10 @@ class HitPredictor:
             self._evict(len(rows), num_protected * self._rate)
 
     def forget(self, keys: Iterable[BlockKey | None]) -> None:
-        """Stop following blocks whose presence does not depend on the pool's size, such as pinned and deleted ones."""
+        """Remove keys from the simulated pools.
+
+        This is for blocks whose presence does not depend on the pool's size, such as pinned and deleted ones.
+        """
         self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
@@ -106,7 +113,10 @@ class HitPredictor:
             self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
 
     def predict(self) -> tuple[PredictedHitRatio, ...]:
-        """Return the fraction of the blocks in recent lookups that each size would have had. Empty before the first lookup."""
+        """Return the block hit ratio that recent lookups would have had at each multiple of the pool's size in SIZE_FACTORS.
+
+        The result is empty before the first lookup.
+        """
         if not self._num_asked:
             return ()
         found = self._num_found_by_level[:_ABSENT].cumsum() / self._rate
@@ -132,7 +142,7 @@ class HitPredictor:
     def _evict(self, num_latest: int, num_protected: float) -> None:
         """Evict from each simulated pool until it fits its size.
 
-        The ``num_latest`` keys go last, because a real pool makes room before it stores.
+        The ``num_latest`` newest keys are evicted last, because a real pool makes room before it stores.
         """
         self._num_pending = 0
         rows = np.flatnonzero(self._levels < _ABSENT)

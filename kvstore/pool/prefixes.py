@@ -1,4 +1,4 @@
-"""Finds the stored prefix of a chain of keys. Pure (no I/O).
+"""Finds the stored prefix of a prompt's block keys. Pure (no I/O).
 
 An agent's prompt has thousands of keys, nearly all of which its last turn had too. The blocks of recently found keys are
 therefore remembered in *segments*, each of which a lookup matches with one comparison.
@@ -18,7 +18,10 @@ _SEGMENT_BLOCKS = 64
 
 
 class Prefix(NamedTuple):
-    """The stored blocks of a chain's leading keys. ``is_distinct`` is False if the whole chain repeats a key."""
+    """The result of a lookup: the stored blocks of a prompt's leading keys.
+
+    ``is_distinct`` is False if any key occurs twice in the prompt, even beyond those blocks.
+    """
 
     blocks: Sequence[Block]
     ids: Sequence[BlockId]
@@ -26,7 +29,7 @@ class Prefix(NamedTuple):
 
 
 class _Segment(NamedTuple):
-    """Consecutive, distinct keys of a chain, with their blocks."""
+    """A remembered run of consecutive, distinct block keys with their blocks, which a lookup can match in one comparison."""
 
     keys: tuple[BlockKey, ...]
     blocks: list[Block]
@@ -45,7 +48,11 @@ class Prefixes:
         self._latest: tuple[tuple[BlockKey, ...], int, Prefix] | None = None
 
     def find(self, keys: Iterable[BlockKey], position: int) -> Prefix:
-        """Return the longest stored prefix. ``position`` is that of the pool's journal, which moves with every change."""
+        """Return the longest stored prefix of ``keys``.
+
+        ``position`` is the pool's journal position, which moves with every change and so shows whether the previous result is
+        still valid.
+        """
         chain = tuple(keys)
         # Cache the latest result, because one request looks up the same keys several times.
         if self._latest is None or self._latest[0] is not chain or self._latest[1] != position:
@@ -61,7 +68,7 @@ class Prefixes:
                     segment_of[member] = None
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if a segment is stale."""
+        """Raise AssertionError if a remembered run of keys (segment) lists other blocks than those now stored under its keys."""
         for segment in {id(each): each for each in filter(None, self._segment_of)}.values():
             check_invariant(
                 stored_prefix(self._stored, segment.keys) == segment.blocks, "a segment must list the blocks of its keys"
@@ -70,7 +77,8 @@ class Prefixes:
     def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
         blocks: list[Block] = []
         ids: list[BlockId] = []
-        matched: set[int] = set()  # The ID of the first block of each matched segment.
+        # The remembered runs of keys (segments) that this lookup has matched, each by the ID of its first block.
+        matched: set[int] = set()
         unmatched: list[BlockKey] = []
         gaps: list[int] = []
         # Keep matching cached runs of keys after one differs, because conversations with one system prompt diverge in the middle

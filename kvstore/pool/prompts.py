@@ -1,7 +1,8 @@
 """Lists, pins and evicts cached prefixes for ``kvferry blocks``.
 
-An operator identifies a prefix by ``digits``, the leading hex digits of its last block key. With all digits, the functions that
-take a pool visit only the prefix. Otherwise they visit every stored block, as do :func:`copied` and those that take a mapping.
+An operator identifies a prefix by ``digits``, the leading hex digits of its last block key. Given a complete key, the functions
+that take a pool are O(prefix length). An abbreviated key takes a scan of all stored blocks. So do :func:`copied` and the
+functions that take a mapping of blocks instead of a pool.
 """
 
 from __future__ import annotations
@@ -77,14 +78,17 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
 def evict_prompt(pool: BlockPool, digits: str) -> int:
     """Evict the unshared blocks of the prefix whose last key starts with ``digits``, and return their number.
 
-    Raises the errors of :func:`evictable`.
+    Raises InvalidRequestError if several keys match, and ConfigError if the prefix has a hard pin.
     """
     first = evictable(pool.stored(), digits, lambda key: len(list_extensions(pool, key)))
     return 0 if first is None else pool.evict((first,))
 
 
 def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
-    """Return the keys of the blocks in memory that continue a prefix with more tokens, excluding its windows and states."""
+    """Return the keys of the blocks in memory that extend the prefix ending at ``key`` by one block of tokens.
+
+    Blocks with a hybrid model's sliding window or recurrent state are left out.
+    """
     return [child for block in list(pool.tree.get_children(key)) if (child := block.key) and not is_tail(child)]
 
 
@@ -153,7 +157,7 @@ def rank_by_recency(end: Entry) -> tuple[int, float]:
 
 
 def describe_prefix(key: BlockKey, end: Entry, num_blocks: int, now: float, num_branches: int = 0) -> StoredPrompt:
-    """Describe the prefix whose last block is ``end``. O(1)."""
+    """Return the entry that ``kvferry blocks`` lists for the prefix whose last block is ``end``. O(1)."""
     if isinstance(end, Record):
         return StoredPrompt(key, num_blocks, NO_NAMESPACE, None, None, on_disk=True, branches=num_branches)
     idle = max(0.0, now - end.used_at) if end.state is BlockState.FREE else None
@@ -161,7 +165,7 @@ def describe_prefix(key: BlockKey, end: Entry, num_blocks: int, now: float, num_
 
 
 def parse_key(digits: str) -> BlockKey | None:
-    """Return the key if ``digits`` spell all of it, otherwise None."""
+    """Parse a complete block key of 32 hex digits, or return None if ``digits`` is anything else, such as an abbreviation."""
     return BlockKey(bytes.fromhex(digits)) if re.fullmatch("[0-9a-f]{32}", digits) else None
 
 

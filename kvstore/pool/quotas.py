@@ -20,7 +20,7 @@ class Quotas:
     """Counts each namespace's held and cached blocks, and selects blocks to evict when it exceeds its quota.
 
     Blocks in use are never evicted, so running requests can take a namespace over its quota. A namespace that is derived from a
-    name and a cache salt is charged to the name.
+    tenant's name and a request's cache salt counts toward that tenant's quota.
 
     Attributes:
         limits: The block limit of each namespace that has one.
@@ -29,8 +29,8 @@ class Quotas:
     def __init__(self, most: Mapping[Namespace, int]) -> None:
         self.limits = dict(most)
         self._blocks: Counter[Namespace] = Counter()
-        # Each limited tenant's eviction candidates, ordered by time of release or unpinning. excess() skips entries that were
-        # since acquired, protected or moved.
+        # The eviction candidates of each tenant that has a quota, in the order in which they were released or unpinned. Entries
+        # are removed lazily: eviction skips blocks that have since been acquired, protected or assigned to another tenant.
         self._cached: dict[Namespace, OrderedDict[Block, None]] = {namespace: OrderedDict() for namespace in most}
 
     def blocks(self, namespace: Namespace) -> int:

@@ -14,13 +14,15 @@ from kvferry.kvstore.pool.deadlines import Deadlines
 __all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
 
 MAX_RETAINED_FRACTION = 0.5
-"""The fraction of a pool, or of a disk tier, that tenants without a quota may retain together."""
+"""The fraction of a pool, or of a disk tier, that tenants without a quota may together ask to protect from eviction."""
 
 _Group = tuple[Namespace, float]  # Retained blocks are grouped by tenant and deadline.
 
 
 class Retained:
-    """Orders retained blocks by deadline, then by release. A parent's deadline is never earlier, so children come first.
+    """The cached blocks that requests have asked to keep (retain) until a deadline, ordered by deadline and then by last use.
+
+    A parent's deadline is never earlier than its child's, so children come first.
 
     The ``take_`` methods end the retention of the blocks that they return.
     """
@@ -51,7 +53,10 @@ class Retained:
             self._counts[tenant] += len(added)
 
     def remove(self, blocks: Iterable[Block]) -> None:
-        """Dequeue blocks, which keep their deadlines."""
+        """Take blocks out of the queue of retained blocks.
+
+        Their ``retained_until`` stays set, so that they can be added again.
+        """
         for group, run in groupby(blocks, self._group_of.pop):
             tenant = group[0]
             members = self._groups[group]
@@ -64,7 +69,10 @@ class Retained:
                 del self._counts[tenant], self._tenants[tenant]
 
     def take_first(self, count: int, tenant: Namespace | None = None) -> list[Block]:
-        """Take up to ``count`` blocks with the earliest deadlines, of one tenant or of all."""
+        """End the retention of up to ``count`` blocks with the earliest deadlines, and return them.
+
+        ``tenant`` limits the choice.
+        """
         queue = self._deadlines if tenant is None else self._tenants.get(tenant)
         taken: list[Block] = []
         while len(taken) < count and queue and (due := queue.first()):
@@ -78,7 +86,10 @@ class Retained:
         return taken
 
     def take_excess(self, max_blocks: int, exempt: Container[Namespace]) -> list[Block]:
-        """Stop retaining blocks, from the tenant with the most first, until those outside ``exempt`` have ``max_blocks``."""
+        """End the retention of blocks until the tenants outside ``exempt`` together retain at most ``max_blocks``.
+
+        The tenant that retains the most loses blocks first. Returns the blocks that are no longer retained.
+        """
         taken: list[Block] = []
         while len(self) > max_blocks:
             counts = {tenant: count for tenant, count in self._counts.items() if tenant not in exempt}
@@ -98,7 +109,10 @@ class Retained:
 
 
 class RetainedPrefixes:
-    """The prefixes that a disk tier should retain, by their last keys. A block that several share counts for each."""
+    """The prefixes that requests have asked the disk tier to keep until a deadline, by their last keys.
+
+    A block that several prefixes share counts toward the size limit once for each.
+    """
 
     def __init__(self) -> None:
         # Maps each retained prefix's last key to its deadline, number of blocks and tenant.

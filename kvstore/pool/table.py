@@ -1,7 +1,7 @@
-"""The interface between a pool's holds and the state of its blocks.
+"""The interface through which a block pool reads and changes the state of its blocks.
 
-``native`` implements it in the core's arrays. ``object_table`` has an object per block, and serves custom eviction policies and
-installations without the core.
+``native`` implements it with arrays in kvferry's C++ extension. ``object_table`` has a Python object per block, and serves custom
+eviction policies and installations without the extension.
 """
 
 from __future__ import annotations
@@ -20,7 +20,11 @@ from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
 
 class BlockTable(ABC):
-    """The state of every block in a pool. ``BlockPool`` validates the arguments, and documents the methods that it shares."""
+    """The state of every block in a pool.
+
+    Its caller, ``BlockPool``, validates all arguments. A method without a docstring here behaves like its counterpart in
+    ``BlockPool``.
+    """
 
     slots: Sequence[Block]
     tree: Tree
@@ -65,7 +69,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def select_sampled(self, keys: tuple[BlockKey, ...]) -> list[BlockKey]:
-        """Return the keys that the hit predictor follows."""
+        """Return those of ``keys`` that are in the sample from which hit ratios at other pool sizes are predicted."""
 
     @abstractmethod
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]: ...
@@ -75,7 +79,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:
-        """Merge ascending blocks into ranges with one state."""
+        """Merge the sorted block IDs ``blocks`` into ranges of consecutive blocks that have the same state."""
 
     @abstractmethod
     def list_prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]: ...
@@ -84,17 +88,19 @@ class BlockTable(ABC):
 
     @abstractmethod
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
-        """Add a reader to stored blocks, of which it already holds ``num_held``.
+        """Add one reader's reference to each of the stored ``blocks``, except the first ``num_held``, which it already holds.
 
-        A non-empty ``namespace`` is charged for them.
+        If ``namespace`` is not empty, the blocks count toward its quota from now on.
         """
 
     @abstractmethod
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
-        """Return ``count`` new blocks for the end of a hold. If that takes an eviction, it frees ``num_spare`` more.
+        """Allocate ``count`` blocks to follow those that the owner holds.
 
-        They form few contiguous runs, because each run transfers as one copy. Contiguity does not influence eviction: overriding
-        the policy would lower the hit rate.
+        If that takes an eviction, evict up to ``num_spare`` more.
+
+        The new blocks form few contiguous runs, because each run transfers as one copy. Contiguity does not influence eviction:
+        overriding the policy would lower the hit rate.
         """
 
     @abstractmethod
@@ -114,15 +120,21 @@ class BlockTable(ABC):
         places: Sequence[int],
         now: float,
     ) -> None:
-        """Add held blocks to the prefix tree under their keys. :meth:`Tree.add` describes the arguments."""
+        """Add held blocks to the prefix tree under ``keys``, except where another block already has the key.
+
+        For each block, ``parents`` has the key of the preceding block, and ``places`` has its index among its owner's blocks.
+        """
 
     @abstractmethod
     def add_quarantined(self, blocks: Sequence[BlockId], change: int) -> None:
-        """Change each block's number of quarantined holders."""
+        """Add ``change`` to each block's count of quarantined holders: owners that ended while a peer may still access it."""
 
     @abstractmethod
     def release(self, hold: Hold, now: float) -> None:
-        """Remove a holder that is not in quarantine. Blocks that have no other become cached or empty."""
+        """Drop an owner's references to the blocks in ``hold``, which must not be quarantined.
+
+        A block without another holder stays cached if it has a key, and otherwise becomes empty.
+        """
 
     # The following methods manage cached blocks: expiry, quotas, pins and eviction.
 

@@ -19,17 +19,18 @@ SCAN_BLOCKS = 2048
 class Tree:
     """Indexes stored blocks by key and by parent, and logs the changes. A parent need not be stored.
 
-    A *tail* is a short chain with what a hybrid model's windows and recurrent states need at one block of a prefix, its
-    *boundary*. It hangs off that prefix but does not extend it. Tails of nearby boundaries may share blocks. Their keys are
-    marked (:mod:`kvferry.common.protocol.tail_keys`).
+    A *tail* is the few blocks with the sliding windows and recurrent states that a hybrid model needs to continue after one block
+    of a prefix, its *boundary*. The tail is attached to that prefix in the tree, but adds no tokens to it. Tails of nearby
+    boundaries may share blocks. Their keys are marked (:mod:`kvferry.common.protocol.tail_keys`).
 
-    Callers write only ``anchors``.
+    Callers may modify ``anchors``, and must treat the other attributes as read-only.
 
     Attributes:
         leaves: The blocks without children.
         forks: The children of each key that has several.
         tails: The keys of each boundary's tail.
-        anchors: The boundary of each tail that is being restored, by its first key. Its source seals that block without a parent.
+        anchors: Maps the first key of each tail that is being loaded from another tier to its boundary. That block arrives
+            without a parent key, and gets the boundary as its parent.
         num_children: A live view of the number of children of each key that has any.
     """
 
@@ -50,7 +51,10 @@ class Tree:
         return self.forks.get(key) or ((child,) if (child := self._child.get(key)) else ())
 
     def add(self, entries: Iterable[tuple[Block, BlockKey, BlockKey | None, int]]) -> None:
-        """Store each (block, key, parent key, index in its hold), unless another block has the key. A parent never changes."""
+        """Add blocks to the tree, each given as (block, key, parent key, index among its owner's blocks).
+
+        An entry is skipped if another block has its key, or if the block already has a parent.
+        """
         stored = self.stored
         leaves = self.leaves
         child = self._child
@@ -113,7 +117,10 @@ class Tree:
         return keys
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Link the stored window or state blocks ``keys`` to the prefix that ends at ``boundary``, until the last is removed."""
+        """Link a hybrid model's stored sliding-window or state blocks, ``keys``, to the prefix ending at ``boundary``.
+
+        The link lasts until the final block of ``keys`` is evicted.
+        """
         found = {key: self.stored[key] for key in (*self.tails.get(boundary, ()), *keys) if key in self.stored}
         if not found:
             return
@@ -124,7 +131,7 @@ class Tree:
         self._boundaries[last] = boundary
 
     def forget_tails(self, removed: Iterable[BlockKey]) -> None:
-        """Unlink from their prefixes the windows and states whose last blocks have been removed."""
+        """Unlink from their prefixes the hybrid models' sliding windows and recurrent states whose last key is in ``removed``."""
         for key in filter(self._boundaries.__contains__, removed):
             self.tails.pop(self._boundaries.pop(key), None)
 
@@ -133,7 +140,10 @@ class Tree:
         return [(key, block.parent) for key, block in chains.find_with_ancestors(self.stored, keys).items()]
 
     def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
-        """Yield the keys of the leaves, and optionally of the forks, in short batches between which the tree may change."""
+        """Yield the keys of the blocks without children and, if ``with_forks`` is set, of those with several.
+
+        The keys come in short batches, between which the tree may change.
+        """
         # list() copies the dictionary's keys atomically, so no lock is needed.
         keys = [key for block in list(self.leaves) if (key := block.key)]
         keys += self.forks if with_forks else ()

@@ -23,7 +23,7 @@ from kvferry.kvstore.pool.table import BlockTable
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
-# evict_matching() chooses among this many prefixes, plus two for each block that it needs.
+# An eviction of blocks that match a filter examines only a sample of the prefixes: this many, plus two per block to evict.
 _MIN_EXAMINED_LEAVES = 4096
 _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this many blocks, to keep the event loop responsive.
 
@@ -41,7 +41,7 @@ class NativeTable(BlockTable):
         self.pinned = set()
         # The keys of each pinned tail (a hybrid model's window or state), by the last key of its prefix.
         self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
-        # The latest lookup, and the journal position at which it is valid.
+        # The result of the latest prefix lookup is cached here. It is valid until the pool's journal position changes.
         self._matched_keys: tuple[BlockKey, ...] = ()
         self._matched_at = 0
         self._match = self._core.match(())
@@ -121,7 +121,7 @@ class NativeTable(BlockTable):
         return core.allocate(count, hold.blocks[-1] if hold.blocks else -1, hold.namespace, get_tenant(hold.namespace))
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        # Skip the per-block check if the whole pool is empty, as a transfer pool usually is.
+        # Skip the per-block check if the whole pool is empty, as one that serves only KV hand-offs usually is.
         return self._core.num_empty == self._core.size or self._core.are_empty(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:

@@ -1,4 +1,4 @@
-"""Live, read-only views of the core's state, with the interfaces of Block, Tree, Journal and Quotas."""
+"""Live, read-only views of the pool state in the C++ extension, with the interfaces of Block, Tree, Journal and Quotas."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class BlockView(Block):
 
 
 class Slots(Sequence[Block]):
-    """All blocks by ID."""
+    """A read-only sequence of views of all blocks in the native core's table, indexed by block ID."""
 
     def __init__(self, core: Table, holds: Mapping[OwnerId, Hold]) -> None:
         self.core = core
@@ -145,7 +145,10 @@ class _Computed(Mapping[K, V]):
 
 
 class TreeView(Tree):
-    """A view of the native core's prefix tree. The links from prefixes to hybrid models' tails stay in Python."""
+    """A view of the native core's prefix tree.
+
+    The links from prefixes to hybrid models' sliding windows and recurrent states stay in Python.
+    """
 
     def __init__(self, slots: Slots) -> None:
         super().__init__()
