@@ -1,4 +1,6 @@
-"""Creates the arena, the shared memory that holds a daemon's pool, and passes it to the worker together with a doorbell.
+"""Creates the arena, the shared memory that holds a sidecar's block pool, and passes it to the engine's worker.
+
+The worker also receives a *doorbell*: a ring buffer and an eventfd through which it notifies the sidecar.
 
 All memory is reserved up front, so later writes cannot fail. The arena has no file name, so the kernel frees it when the last
 process closes it.
@@ -43,8 +45,9 @@ __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena
 
 log = logging.getLogger(__name__)
 
-# The memory socket's message: magic, version, arena size in bytes, attachment number. It carries three descriptors: the arena,
-# the doorbell's ring buffer and the doorbell's eventfd.
+# The message that the sidecar sends to a worker on memory.sock: magic, version, arena size in bytes, and the number of the
+# worker's session (attachment). It carries three descriptors: the arena, and the ring buffer and eventfd through which the worker
+# notifies the sidecar.
 _MESSAGE = struct.Struct("<4sIQQ")
 _MAGIC = b"kvfm"
 _VERSION = 2
@@ -55,7 +58,7 @@ _CHUNK_BYTES = 64 << 20  # Threads allocate the arena in chunks of this size, an
 _MAX_BLOCKING_TOUCH_BYTES = 4 << 30
 _HINT = "Reduce --pool-bytes"
 
-# Large arenas are created one at a time, so that each sees what the others have left of the memory.
+# This lock makes threads create large arenas one at a time, so that each check of available memory accounts for the others.
 _creating = threading.Lock()
 
 
@@ -108,7 +111,8 @@ class Arena:
     def close(self) -> None:
         """Release the arena. The mapping remains until all outstanding array views are gone.
 
-        A worker must have stopped copying, because its sidecar then reuses the blocks that it has kept in quarantine.
+        A worker must stop all copies before it calls this. Closing tells the sidecar that it may reuse the blocks that it has
+        kept reserved (quarantined) in case the worker still accesses them.
         """
         if self.fd < 0:
             return
@@ -124,8 +128,9 @@ class Arena:
         del self._map  # Drop the reference, so that the arena is unmapped as soon as its last view is gone.
 
     def __del__(self) -> None:
-        # An engine that shuts down cannot call close(), because its KV cache may still be in the arena. The mapping has its own
-        # descriptor, which keeps the locks until the last view is gone.
+        # Close the descriptor here, because an engine that shuts down cannot call close() while its KV cache may still be in the
+        # arena. The mapping has its own descriptor, so the file locks that tell the sidecar that the arena is in use last until
+        # the last array view is gone.
         if self.kind is ArenaKind.ATTACHED and self.fd >= 0:
             os.close(self.fd)
 
@@ -136,7 +141,7 @@ class Arena:
             log.debug("no huge pages for the arena: %s", error)
 
     def _allocate(self, nodes: Sequence[NumaNode], on_progress: Callable[[int], None]) -> None:
-        """Take all pages from the kernel. Raises OSError if it has too few."""
+        """Allocate physical memory for the whole arena now. Raises OSError if the kernel has too little."""
         self._advise_huge_pages()
         chunk_bytes = max(_CHUNK_BYTES, os.fstatvfs(self.fd).f_bsize)
         done = 0
@@ -161,7 +166,10 @@ _Allocate = Callable[[Arena], None]
 
 @dataclass(frozen=True, slots=True)
 class AttachedMemory:
-    """The arena and doorbell descriptors that a worker receives from its daemon. The worker must close them."""
+    """The arena that a worker receives from its sidecar, and the ring buffer and eventfd through which it notifies the sidecar.
+
+    The worker must close all three.
+    """
 
     arena: Arena
     ring_fd: int
@@ -179,7 +187,7 @@ def create_arena(
     """Reserve at least ``pool_bytes`` of shared memory, rounded up to whole pages.
 
     Args:
-        nodes: The NUMA nodes to spread it over. Other nodes supply what they lack.
+        nodes: The NUMA nodes over which to spread the arena. If one is full, the kernel takes pages from other nodes.
         on_progress: Called on any thread with the number of bytes reserved so far.
 
     Raises:
@@ -211,17 +219,20 @@ def _create_memfd(size: int, allocate: _Allocate) -> Arena:
 def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int], fd: int | None = None) -> None:
     """Send the arena and the ``doorbell`` descriptors (ring buffer, eventfd) over a unix socket to :func:`attach_arena`.
 
-    ``fd`` replaces the arena's own descriptor. Raises OSError if the client has disconnected.
+    If ``fd`` is given, it is sent instead of ``arena.fd``, so that each worker can have its own file locks. Raises OSError if the
+    client has disconnected.
     """
     message = _MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)
     socket.send_fds(client, [message], [arena.fd if fd is None else fd, *doorbell])
 
 
 def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: float) -> AttachedMemory:
-    """Receive the arena and an attachment's doorbell from a daemon's memory.sock, and map the arena.
+    """Receive the arena from a sidecar's memory.sock and map it, for the worker session numbered ``attachment``.
+
+    The result also has the ring buffer and eventfd through which the worker notifies the sidecar.
 
     Raises:
-        PeerUnavailableError: The daemon sent nothing within ``timeout`` seconds, or another worker has attached since.
+        PeerUnavailableError: The sidecar sent nothing within ``timeout`` seconds, or another worker has attached since.
         ProtocolError: The response is not an arena of ``arena_bytes`` bytes.
         MemoryUnavailableError: This process is out of file descriptors or address space.
     """

@@ -1,12 +1,14 @@
 """Tells a sidecar whether a worker can still access its arena, even if the worker is frozen or in another PID namespace.
 
-Each worker gets its own open file description of the arena, with a lock on one byte offset, its *number*. The kernel keeps such a
-lock until every descriptor and mapping of the description is gone, so the worker need not know about it.
+Each worker gets its own open file description of the arena, with a lock on one byte, whose offset is called its *number*. The
+kernel keeps the lock until every descriptor and mapping of that description is gone, so this needs no cooperation from the
+worker.
 
-The sidecar cannot tell which attachment a request for the arena belongs to, so it first locks a number from
-``FIRST_UNCLAIMED`` on. A current worker then moves the lock to the number of its membership.
+When the sidecar sends the arena, it does not know which worker is asking, so it locks a provisional offset of at least
+``FIRST_UNCLAIMED``. A worker of this release then moves the lock to the offset that identifies its engine in the pool.
 
-An engine that allocates its own blocks uses the whole arena. It also locks a number of its process, which its successor checks.
+An engine that allocates its own blocks uses the whole arena. It also locks an offset derived from its PID, so that a restarted
+engine can check that the previous process no longer uses the arena.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def is_locked(fd: int, number: int, count: int = 1) -> bool:
 def claim(fd: int, membership: int) -> None:
     """Move a worker's byte lock on the arena to the offset ``membership``, which identifies its engine in a shared pool.
 
-    If that fails, the sidecar goes on watching the first lock.
+    If that fails, the sidecar goes on watching the provisional lock that it set when it sent the arena.
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)
@@ -54,7 +56,10 @@ def claim(fd: int, membership: int) -> None:
 
 
 def take_over(fd: int) -> bool:
-    """Take the whole arena for this process, unless another one may still use it. Without locks, this always succeeds."""
+    """Lock the whole arena for this process, or return False if another engine process still has such a lock.
+
+    If file locks are not supported, this returns True.
+    """
     own = _PROCESS_NUMBERS[_SALT + os.getpid()]
     with suppress(OSError):
         if is_locked(fd, _PROCESS_NUMBERS.start, own - _PROCESS_NUMBERS.start) or is_locked(
@@ -66,7 +71,10 @@ def take_over(fd: int) -> bool:
 
 
 def unlock(fd: int) -> None:
-    """Acknowledge that a worker has stopped accessing the arena, although array views or forked children may still map it."""
+    """Drop a worker's file locks on the arena, which tells the sidecar that the worker has stopped accessing it.
+
+    Closing ``fd`` would not drop them while array views or forked children still map the arena.
+    """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_UNLCK, 0, 0)
 

@@ -46,7 +46,11 @@ __all__ = [
 
 SOCKET_NAME = "device.sock"
 REQUEST = struct.Struct("<QQI")
-"""The session number, the KV cache's offset in the dma-buf, and its number of blocks. Its layout is otherwise the pool's."""
+"""The message with which a worker lets the sidecar send from one dma-buf.
+
+Its fields are the worker's session number, the KV cache's offset in the dma-buf, and the cache's number of blocks. Apart from
+that number, the cache has the layout of the sidecar's pool.
+"""
 ACCEPTED = b"\0"
 RELEASED = b"\1"
 MAX_RESPONSE_BYTES = 2048
@@ -54,7 +58,8 @@ MAX_DESCRIPTION_BYTES = 192 << 10
 MAX_FDS = 253
 """Linux's limit of descriptors per message, SCM_MAX_FD."""
 
-_MAX_WRITABLE_PIECES = 2048  # The RDMA keys of all writable pieces of a KV cache must fit in one message to a peer.
+# The limit on the separate memory ranges of a KV cache that peers may write. Their RDMA keys must fit in one message.
+_MAX_WRITABLE_PIECES = 2048
 _MAX_ADDRESS = 1 << 62
 _RESPONSE_SECONDS = 30.0
 _REGISTER_SECONDS = 120.0  # Registration can be slow, because every RDMA port maps the whole KV cache.
@@ -63,13 +68,15 @@ _TOO_OLD = "the sidecar is too old to receive into device memory; upgrade it to 
 
 
 class Description(msgspec.Struct, frozen=True):
-    """A KV cache as one pool whose pieces lie in several dma-bufs. Peers may write all but the last dma-buf.
+    """Tells the sidecar where a worker's KV cache lies in several dma-bufs. Peers may write all but the last dma-buf.
+
+    The sidecar addresses the cache as one contiguous pool. A *piece* is a byte range of that pool that lies in one dma-buf.
 
     Attributes:
         layout: The pool's layout as JSON.
         buffers: The offset and size of the cache's memory in each dma-buf.
         pieces: (offset in the pool, size, index of the buffer, offset in the buffer), in ascending order.
-        view: Which view of cache groups this is. Each is lent on a connection of its own.
+        view: Which view (set of KV cache groups) of the engine's cache this describes. Each view is sent on its own connection.
     """
 
     session: int
@@ -79,7 +86,11 @@ class Description(msgspec.Struct, frozen=True):
     view: int = 0
 
     def check(self) -> Layout:
-        """Return the layout. Raises ValueError unless the pieces tile its pool and lie within their buffers."""
+        """Validate this description of a KV cache, and return the cache's layout.
+
+        Raises ValueError unless the byte ranges in ``pieces`` cover the cache without gaps or overlaps and lie within their
+        dma-bufs.
+        """
         layout = Layout.from_json(self.layout)
         buffers = self.buffers
         pieces = self.pieces
@@ -105,7 +116,9 @@ def read_description(message: bytes) -> Description:
 
 
 class Loan:
-    """The worker's end of a cache that the sidecar has registered. The caller keeps ownership of ``fds``.
+    """Lets the sidecar register a worker's GPU KV cache for RDMA, until the worker recalls it.
+
+    ``fds`` are the cache's dma-buf descriptors, which the caller must still close.
 
     Raises:
         OSError: The sidecar refuses, does not respond, or is too old.
@@ -140,7 +153,7 @@ class Loan:
             self._resources = stack.pop_all()
 
     def recall(self) -> None:
-        """Ask the sidecar to release the memory."""
+        """Ask the sidecar to deregister the worker's GPU memory from its NICs, without waiting until it has."""
         with suppress(OSError):
             self._connection.shutdown(socket.SHUT_WR)
 
@@ -160,7 +173,10 @@ class Loan:
 
 
 def export_to_sidecar(socket_dir: Path, session: int, fd: int, offset: int, num_blocks: int) -> socket.socket:
-    """Lend a dma-buf for sending only, and return the connection to keep open. Raises OSError with the reason otherwise."""
+    """Let the sidecar send KV from a dma-buf, and return a connection that must stay open for as long as it may do so.
+
+    Raises OSError with the reason if the sidecar refuses.
+    """
     with ExitStack() as stack:
         connection = stack.enter_context(_connect(socket_dir))
         socket.send_fds(connection, [REQUEST.pack(session, offset, num_blocks)], [fd])

@@ -1,7 +1,8 @@
-"""State machine for an owner's hold on pool blocks.
+"""State machine for a *hold*: the reference that an owner, such as a request, has on pool blocks.
 
-A TIMED hold has a deadline: it is a grant that no worker has adopted yet, or a lease that is renewed during a remote read. A
-BOUND hold lasts as long as the attached worker. A hold is in QUARANTINE while a peer may still access its blocks.
+A TIMED hold has a deadline. It covers blocks that are reserved for an incoming transfer and that no worker has taken over yet (a
+grant), or blocks that a peer is reading (a lease, which is renewed meanwhile). A BOUND hold lasts as long as the engine's worker
+is attached. A hold that has ended stays in QUARANTINE while a peer may still access its blocks.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from kvferry.types import OwnerId
 __all__ = ["TRANSITIONS", "HoldEvent", "HoldState", "follow"]
 
 
-# The pool hashes states and events on every call. IntEnum hashes in C, whereas Enum runs Python code.
+# States and events are IntEnums because the pool hashes them on every call. IntEnum hashes in C, whereas Enum runs Python code.
 class HoldState(IntEnum):
     ABSENT = auto()
     """The owner holds no blocks."""
@@ -24,20 +25,20 @@ class HoldState(IntEnum):
 
 
 class HoldEvent(IntEnum):
-    """An input to the hold state machine."""
+    """An event that changes an owner's hold, which is the reference that a request or transfer has on pool blocks."""
 
     ACQUIRED_WITH_DEADLINE = auto()
     """The owner acquired blocks with a deadline."""
     ACQUIRED = auto()
     USED = auto()
-    """The owner extended its hold or sealed blocks."""
+    """The owner allocated more blocks, or published written blocks in the prefix cache."""
     RENEWED = auto()
     ADOPTED = auto()
     """The attached worker took over the blocks."""
     RELEASED = auto()
     EXPIRED = auto()
     QUARANTINED = auto()
-    """The hold ended while a peer may still read or write its blocks."""
+    """The owner has finished with its blocks, but they cannot be reused yet, because a peer may still read or write them."""
     QUIESCED = auto()
     """No peer can access the blocks any longer."""
 
@@ -76,7 +77,10 @@ _WHY = {
 
 
 def follow(owner: OwnerId, state: HoldState, event: HoldEvent) -> HoldState:
-    """Return the state after ``event``. An invalid release raises InternalError, and any other invalid event ProtocolError."""
+    """Return the state of an owner's hold on its blocks after ``event``.
+
+    An invalid attempt to release the blocks raises InternalError, and any other invalid event raises ProtocolError.
+    """
     after = TRANSITIONS.get((state, event))
     if after is None:
         kind: type[KvferryError] = InternalError if event in (HoldEvent.RELEASED, HoldEvent.QUIESCED) else ProtocolError

@@ -21,19 +21,20 @@ class Block:
     """Ownership and cache metadata of one block.
 
     Attributes:
-        writer: The owner that allocated the block, until it releases it.
+        writer: The owner (such as a request) that allocated the block, or None once that owner has released it.
         holders: Number of owners that hold the block.
-        quarantined: Number of those owners that are in quarantine.
-        parent: Key of the preceding block. None for the first block of a prefix, or if the preceding block was sealed later.
+        quarantined: Number of those owners that have ended, but keep the block reserved because a peer may still access it.
+        parent: Key of the preceding block. None for the first block of a prefix, or if the preceding block had no key yet when
+            this one was stored.
         uses: Number of cache hits, capped at 3. The eviction policy may change it.
         hits: Number of cache hits since the block was stored.
         place: Index of the block within its prefix.
-        let_go: Sequence number of the latest release. Higher is more recent.
-        stored_at: Time at which the block was sealed.
-        used_at: Time of the latest release.
+        let_go: A sequence number of when the block last returned to the cache. Higher is more recent.
+        stored_at: Time at which the block was published in the prefix cache.
+        used_at: Time at which its last holder released the block.
         retained_until: Time until which the block is protected from eviction, or 0.
-        may_be_sampled: False once the hit predictor has found that it does not follow this key.
-        acquired_at: When the block left the adaptive policy, on that policy's clock, or 0 if it has never been in it.
+        may_be_sampled: False once the key is known to be outside the sample from which hit ratios are predicted.
+        acquired_at: When the block last stopped being evictable, on the adaptive eviction policy's clock, or 0 if it never has.
     """
 
     id: BlockId
@@ -71,7 +72,8 @@ class Block:
     def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
         """Return whether the block has been cached for ``seconds`` without a hit, pin or retention.
 
-        A block of a tenant in ``limited`` is never idle.
+        ``limited`` has the tenants with a quota. Their blocks never count as idle, so that replicas of others' prefixes cannot
+        displace them.
         """
         return (
             not self.uses
@@ -86,17 +88,17 @@ class Block:
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """The blocks that one owner holds.
+    """The pool blocks that one owner, such as a request or a transfer, is using.
 
     Attributes:
         since: Time of acquisition.
         shared: Number of leading blocks that came from the prefix cache and are read-only.
         blocks: Block IDs in token order.
         places: Index in ``blocks`` of each block that is not shared.
-        keys: Key of each block, or None until it is sealed.
+        keys: Key of each block, or None until the block is published in the prefix cache (sealed).
         after: Parent key of the first block, if the hold does not start at the first token.
         retention_seconds: How long the stored blocks are protected from eviction after their release.
-        is_unlinked: Some blocks have lost their keys, so a block without one may have other holders.
+        is_unlinked: Some blocks were deleted from the cache while held, so even a block without a key may have other holders.
         is_joint: Several owners write parts of the unsealed blocks. Only the one that allocated them may seal them.
     """
 
@@ -123,7 +125,7 @@ class Hold:
         return dict(zip(self.blocks, count()))
 
     def parent(self, place: int) -> BlockKey | None:
-        """Return the parent key of the block at index ``place``."""
+        """Return the key of the block before ``blocks[place]`` in its prefix, or None if there is none or it has no key."""
         return self.keys[place - 1] if place else self.after
 
 
@@ -165,14 +167,14 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
 
 
 def check_hold(owner: OwnerId, hold: Hold) -> None:
-    """Raise AssertionError unless the fields of a hold agree with each other."""
+    """Raise AssertionError unless an owner's list of blocks agrees with the keys and indices that are recorded for them."""
     places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
     if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
         raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
 
 
 def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
-    """Describe the first block whose record disagrees with the holds."""
+    """Return an error message for the first block whose metadata disagrees with the owners' lists of blocks, ``holds``."""
     for index, entry in enumerate(blocks):
         owners = [owner for owner, hold in holds.items() if index in hold.blocks]
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)

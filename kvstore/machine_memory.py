@@ -1,6 +1,6 @@
 """Reports how much memory the host or container has available.
 
-The daemon checks this before it creates an arena, because exceeding the limit triggers the OOM killer instead of an error.
+The sidecar checks this before it creates an arena, because exceeding the limit triggers the OOM killer instead of an error.
 """
 
 from __future__ import annotations

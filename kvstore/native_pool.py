@@ -1,4 +1,7 @@
-"""The native core's classes for per-block state, which native_pool.pyi describes. They do no I/O, and are None without it."""
+"""Exposes the C++ extension's classes for per-block state, which native_pool.pyi describes.
+
+They do no I/O. Each name is None if the extension is not available.
+"""
 
 from kvferry.transfer import native
 

@@ -1,7 +1,7 @@
 """Finds the NUMA nodes that a pool may use, and makes a thread allocate on one of them.
 
 Docker's default seccomp profile denies the memory policy calls to a container without CAP_SYS_NICE. A thread that runs on a
-node's CPUs gets that node's pages anyway, so both means are used.
+node's CPUs gets that node's pages anyway, so this module sets both the memory policy and the CPU affinity.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 _MPOL_DEFAULT = 0
 _MPOL_PREFERRED = 1
-# The numbers of get_mempolicy and set_mempolicy, which the C library does not wrap.
+# The system call numbers of get_mempolicy and set_mempolicy, which the C library does not wrap.
 _GET_POLICY, _SET_POLICY = {"x86_64": (239, 238), "aarch64": (236, 237), "ppc64le": (260, 261)}.get(platform.machine(), (-1, -1))
 _WORD_BITS = 8 * ctypes.sizeof(ctypes.c_ulong)
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -33,7 +33,10 @@ class NumaNode(NamedTuple):
 
 
 class NodeParts(tuple[NumaNode, ...]):
-    """The NUMA node of each of a pool's equal, consecutive parts. With a plain tuple, the nodes alternate in small stripes."""
+    """A tuple of NUMA nodes that asks for a pool's memory to be split into equal contiguous parts, one per entry.
+
+    A plain tuple of nodes instead asks for the memory to be interleaved among them in small stripes.
+    """
 
     __slots__ = ()
 
@@ -71,9 +74,10 @@ def choose_nodes(nodes: Sequence[NumaNode], gpu_node: int | None, *, is_shared: 
 
 
 def assign_parts(nodes: Sequence[NumaNode], rank_nodes: Sequence[NumaNode | None]) -> tuple[NumaNode, ...]:
-    """Return the nodes of a pool that has a part for each rank. ``rank_nodes`` has None for a rank whose GPU is unknown.
+    """Return the NUMA node for each rank's part of a shared pool. ``rank_nodes`` has each rank's GPU's node, or None if unknown.
 
-    Most hosts divide their GPUs evenly among ``nodes``, in order. That fills the gaps, unless a known rank contradicts it.
+    Unknown nodes are guessed by assuming that the GPUs are divided evenly among ``nodes``, in order, as on most hosts. If a known
+    rank contradicts that, the pool is interleaved over all ``nodes`` instead.
     """
     if None not in rank_nodes:
         return NodeParts(node for node in rank_nodes if node is not None)

@@ -34,7 +34,9 @@ def prefault(memory: npt.NDArray[np.uint8]) -> None:
 
 
 def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: Sequence[NumaNode] = ()) -> None:
-    """Call ``fill`` with each of ``chunks``, on threads that take their pages from ``nodes``, in turn or by part.
+    """Call ``fill`` with each of ``chunks``, on threads that allocate their pages on the NUMA ``nodes``.
+
+    The chunks are assigned to the nodes round-robin, or in equal contiguous ranges if ``nodes`` is a ``NodeParts``.
 
     The first OSError stops all threads, and is raised once they have ended.
     """

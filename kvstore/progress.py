@@ -1,4 +1,4 @@
-"""Shows that a sidecar is making progress with a large pool, so that its engine waits for as long as that takes.
+"""Shows that a sidecar is making progress in setting up a large pool, so that its engine keeps waiting instead of timing out.
 
 The sidecar touches a file in its socket directory. That works before it listens, and from another container.
 """
@@ -24,7 +24,7 @@ _POLL_SECONDS = 0.5
 
 
 class Progress:
-    """The progress of the sidecar that serves ``socket_dir``. Thread-safe."""
+    """Reports a sidecar's slow work in its log, and by touching a file in ``socket_dir`` that the engine watches. Thread-safe."""
 
     def __init__(self, socket_dir: Path) -> None:
         self._socket_dir = socket_dir
@@ -37,9 +37,13 @@ class Progress:
 
     @contextmanager
     def track(self, activity: object) -> Iterator[None]:
-        """Show the reports of ``activity`` until the context ends."""
+        """Mark the duration of a slow ``activity``.
+
+        Its latest progress message is part of the sidecar's status until the context ends.
+        """
         if not self._activities:
-            self._logged_at = time.monotonic()  # Work that ends soon is not logged.
+            # Restart the logging interval, so that work which ends within it logs no progress.
+            self._logged_at = time.monotonic()
         try:
             yield
         finally:

@@ -1,7 +1,7 @@
 """Redis-backed directory that several routers can share. Requires the ``kvferry[redis]`` extra.
 
-``directory.redis_nodes`` stores the announcements, and ``directory.redis_placements`` the blocks. A hash maps each node to the
-inventory tag that marks its placements.
+``directory.redis_nodes`` stores the announcements, and ``directory.redis_placements`` the blocks. A Redis hash maps each node to
+its *tag*, the random ID that stands for the node in the entries of the blocks that it stores.
 """
 
 from __future__ import annotations
@@ -50,19 +50,20 @@ class RedisDirectory:
 
     Attributes:
         epoch: Identifies the data that :meth:`nodes` last read. It changes when Redis has lost its data, and once a day.
-        num_joins: How many announcements were of a node that Redis did not list, and whose inventory it therefore lacks.
+        num_joins: How often this client has announced a node that Redis did not list. Redis has none of such a node's block keys.
     """
 
     batches_announcements = True
 
     def __init__(self, url: str) -> None:
-        """Take a URL as described for :class:`RedisLink`. Raises ConfigError if it is invalid."""
+        """Create a client for a Redis, Sentinel or Cluster URL without connecting. Raises ConfigError if the URL is invalid."""
         self.epoch = b""
         self._link = RedisLink(url)
         self.num_joins = 0
         self._announcements: list[tuple[Script, asyncio.Future[bool]]] = []
         self._nodes = NodeMirror(self._run, self._link.peer)
-        # Cached owner of each inventory tag. Redis sends the table again only when its version has changed.
+        # A local copy of the table that maps the IDs (tags) in block entries to their nodes. Redis sends the table again only
+        # when its version has changed.
         self._tags_version = b"unknown"
         self._tags: dict[bytes, bytes] = {}
         self._cleanup_candidates: dict[int, frozenset[bytes]] = {}
@@ -111,13 +112,15 @@ class RedisDirectory:
         return listing
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """Apply a node's inventory changes and return the resulting digest. Also garbage-collects orphaned placements.
+        """Apply the keys that a node has stored and removed, and return a digest of all keys that Redis has for it.
+
+        This also deletes the block entries that nodes have left behind when they departed or resynced.
 
         Raises:
-            OverloadedError: Redis has no memory for new placements. Removals are still applied.
+            OverloadedError: Redis has no memory for new block entries. Removals are still applied.
         """
-        # Ensuring the inventory also checks the format version. The placement scripts cannot, because they run in other Cluster
-        # slots.
+        # This call also checks the format version of the data in Redis. The scripts that update block entries cannot do that,
+        # because the version key is in another Redis Cluster slot.
         await self._ensure_inventory(report.address, reset=report.anew)
         tag = self._find_tag(report.address)
         if tag is None:
@@ -125,7 +128,8 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # An inventory ID that was in use before the latest refresh, and has no node now, is orphaned and can be cleaned up.
+        # Clean up the key sets (tags) that had block entries at the previous report, and that belong to no node in the table that
+        # was just read. Waiting for that newer table keeps a node that has just joined from being mistaken for one that has left.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():
@@ -146,7 +150,7 @@ class RedisDirectory:
         await self._link.close()
 
     async def _ensure_inventory(self, address: NodeAddress, *, reset: bool) -> None:
-        """Give an announced node an empty inventory if it has none or ``reset`` is set."""
+        """Give an announced node a new, empty set of block keys in Redis, if it has none or ``reset`` is set."""
         await self._run_and_refresh_tags([])
         if reset or self._find_tag(address) is None:
             await self._run(Script(_BEGIN, KEYS, (format_member(address), secrets.token_bytes(TAG_BYTES))))
@@ -157,20 +161,24 @@ class RedisDirectory:
         return next((tag for tag, owner in self._tags.items() if owner == member), None)
 
     async def _run_and_refresh_tags(self, scripts: Sequence[Script]) -> list[Any]:
-        """Run ``scripts`` and refresh the cached tag owners in the same round trip."""
+        """Run ``scripts``, and in the same round trip refresh the local table that maps the tags in block entries to nodes."""
         version = self._tags_version
         tags = self._tags
         update, *results = await self._run(Script(_TAGS, KEYS, (version,)), *scripts)
         if update is not None:
             version, listed = update
             tags = dict(zip(listed[1::2], listed[::2], strict=True))
-        # Assign even without an update: a concurrent call may have stored an older table in the meantime.
+        # Set the cached table of node IDs even if Redis reported no change, because a concurrent call may have replaced it with
+        # an older one in the meantime.
         self._tags_version = version
         self._tags = tags
         return results
 
     async def _run(self, *scripts: Script) -> list[Any]:
-        """Run scripts in Redis, and raise if its data has another format version. The first must start with ``PRUNE``."""
+        """Run scripts in Redis, and raise if its data has another format version.
+
+        The first script must start with the Lua prelude ``PRUNE``, which checks that version.
+        """
         results = await self._link.run(scripts)
         if isinstance(results[0], int):
             raise VersionMismatchError(

@@ -1,7 +1,8 @@
-"""Reads the first block of a value, its *head*. It is the only kind of block whose content changes under the same key.
+"""Reads the first block, or *head*, of a *value*: a byte string that a client stores under its own key.
 
-A client that must list its values puts a *marker* in the keys of their heads, because not every tier records a block's namespace.
-The marker's position in the key is stored data, and is the same as in ``tail_keys``.
+A head is the only kind of block whose content changes under the same key. A client that must list its values writes four
+identifying bytes, its *marker*, into the keys of their heads, because not every tier records a block's namespace. The marker's
+position in the key must not change, because stored data depends on it. ``tail_keys`` uses the same position.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 HEADER_BYTES = _HEADER.size
-# The header's magic, timestamp, alias and immutability flag. Earlier releases leave the last three zero, and ignore them.
+# The fields of a value's header that order its puts: magic, timestamp, the value's key at the default block size (alias), and
+# whether it is immutable. Earlier kvferry releases leave the last three zero, and ignore them.
 _VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
@@ -75,11 +77,12 @@ class Header(NamedTuple):
 
 
 class Version(NamedTuple):
-    """The part of a header that orders the puts of a value.
+    """The fields in a stored value's header that decide which of two copies of the value is newer.
 
     Attributes:
-        stamp: When a sidecar stored the value, or 0 if that was an earlier release.
-        alias: The key that the head would have with the default block size, if it has another. It orders puts across sizes.
+        stamp: When a sidecar stored the value, or 0 if the sidecar ran an earlier kvferry release.
+        alias: The key that the value's first block would have at the default block size, or None if that is its actual key. It
+            identifies the same value in pools with different block sizes.
         is_immutable: No put makes the value stale, because the first put of its key wins or the key names its content.
     """
 
@@ -90,7 +93,10 @@ class Version(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListValues:
-    """Requests one page of a tenant's value keys: those with ``marker`` that follow the key ``after``."""
+    """Requests one page of the keys of a tenant's values, starting after the key ``after``.
+
+    ``marker`` is the four bytes that all of that tenant's value keys contain.
+    """
 
     marker: bytes
     after: bytes = b""
@@ -113,7 +119,10 @@ def get_marker(key: BlockKey) -> bytes:
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:
-    """Return whether a pool's block starts with a value's header. Only clients store values, in contiguous blocks."""
+    """Return whether a pool's block starts with the header of a client's value.
+
+    This is always False unless the layout keeps each block contiguous in memory, because only such pools store values.
+    """
     start = block * layout.block_bytes
     return layout.order == CROSS_LAYER and arena[start : start + len(HEAD_MAGIC)].tobytes() == HEAD_MAGIC
 
