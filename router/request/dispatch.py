@@ -43,7 +43,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
+# A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
+# is left to finish.
 _LOST_SECONDS = 2.0
 # A finished run stores this placeholder in place of its request and attempt. Those refer back to the run, and the reference cycle
 # would keep their large bodies in memory until the garbage collector runs.
@@ -54,18 +55,22 @@ _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
 
 
 class Run(Generic[T]):
-    """A request in flight, with output of type ``T``. Iterate :meth:`pieces` once. The backend fills in the token counts.
+    """A request in flight, with output of type ``T``.
+
+    The caller runs it by iterating :meth:`pieces` once. The engine's backend sets the token count attributes.
 
     Args:
         arrived: Arrival time on the cluster's clock.
-        idle_seconds: Longest wait for the first output and between outputs, without the time that the router itself loses.
-        only: Use this pair instead of consulting the policy, and do not report its failures to the registry.
+        idle_seconds: Longest wait for the first output and between outputs, not counting time in which the router itself was
+            stalled.
+        only: A prefill/decode pair to use instead of asking the scheduler. Its failures do not count against its instances.
 
     Attributes:
-        recall: Takes the stream back from the native relay and counts what it sent. It is called before every decision.
+        recall: Takes the stream back from the C++ relay, which forwards output without Python, and counts what the relay sent. It
+            is called before every decision about the request, so that the request's state is current.
         client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
-        current_move: The move that has started, until its target has taken over or the request has stayed.
-        destination: The pair on which a rehearsed move or failover continues.
+        current_move: The migration to another decode instance that is in progress, if any.
+        destination: The pair on which an audit's test request continues after a deliberate migration or failover.
     """
 
     _attempt: Attempt  # The current attempt. It exists once its instances (`pair`) have been chosen.
@@ -132,7 +137,10 @@ class Run(Generic[T]):
 
     @property
     def offer(self) -> Offer | None:
-        """The description of the KV that a move's source instance has offered to the target, if their engine uses one."""
+        """While the request moves between decode instances, the source's promise to hand off its KV to the target.
+
+        It is None if the request is not moving, or if the engine needs no such promise.
+        """
         return self.current_move.offer if self.current_move else None
 
     @property
@@ -141,7 +149,7 @@ class Run(Generic[T]):
 
     @property
     def may_move(self) -> bool:
-        """Whether the request can move to another instance now: it is decoding, not already moving, and not tied to its pair."""
+        """Whether the request can move elsewhere: it is decoding, not moving yet, and not fixed to given instances."""
         is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)
         return self._machine.state is State.DECODING and is_free and not self.current_move
 
@@ -231,9 +239,10 @@ class Run(Generic[T]):
             self._outputs.readable.set()
 
     def bypass(self, send: Callable[[T], bool], output: T) -> bool:
-        """Offer mid-stream output to ``send`` instead of queueing it, and return whether it was sent.
+        """Try to write mid-stream output straight to the client with ``send`` instead of queueing it. Return whether that worked.
 
-        Such output does not change the state machine. It is offered only if the consumer has finished with all earlier output.
+        Such output does not change the request's state machine. To keep the order, ``send`` is called only if all earlier output
+        has been written.
         """
         if not self.may_bypass or not send(output):
             return False
@@ -248,23 +257,25 @@ class Run(Generic[T]):
     def move(self, target: str, offer: Offer | None = None, seconds: float = math.inf) -> bool:
         """Start moving the request to the decode instance ``target``, or return False if it cannot move now.
 
-        The target has ``seconds`` to take over.
-
-        The caller keeps that time, and calls :meth:`stay` when it is up.
+        The target has at most ``seconds`` to produce the next token. The caller must run that timer, and cancel the move with
+        :meth:`stay` when it expires.
         """
         if not self.may_move or self.pair is None:
             return False
         leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
         self._failures.close_interruption("resumed")
         self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
-        # A move pauses the output, and that pause must not make the request time out.
+        # Give the move at most half of the request's remaining time, because it pauses the output and must not cause a timeout.
         seconds = min(seconds, self.seconds_left() / 2)
         self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
         self._handle(steps.Moved())
         return True
 
     def rehearse(self, destination: Pair) -> None:
-        """Let an audit's request, whose instances are fixed, move or fail over once to ``destination``. Metrics ignore it."""
+        """Let an audit's test request, whose instances are otherwise fixed, move or fail over once to ``destination``.
+
+        Its deliberate failures are left out of the metrics.
+        """
         self.destination = destination
         self._failures.is_counted = False
 
@@ -274,7 +285,10 @@ class Run(Generic[T]):
             self._handle(steps.Failed(Part.DECODE, PeerUnavailableError("an audit has cut the stream")))
 
     def take_over(self) -> None:
-        """Complete the current move, if any, because its target instance has produced a token. Emitting output does this too."""
+        """Complete the request's move to another decode instance, if one is in progress, because the target has produced a token.
+
+        This is called automatically when the target emits its first output.
+        """
         move = self.current_move
         if move and self._machine.state is State.DECODING:
             self.last_token_at = self._now()
@@ -434,7 +448,9 @@ class Run(Generic[T]):
                 except KvferryError as error:
                     if move := self.find_hold():
                         move.has_lost_source = True
-                    await self._wait_while_held()  # During a move, a failure of the source matters only if the move fails too.
+                    # If this step ran on the instance that the request is leaving, wait for the move to end. The failure matters
+                    # only if the move fails too.
+                    await self._wait_while_held()
                     if part is Part.CHOICE or self._end:
                         raise error from None
                     has_stalled = self._now() < self._rules.deadline and self._cluster.running.has_just_stalled(started)
@@ -541,7 +557,8 @@ class Run(Generic[T]):
             return
         self._has_left_stalled |= not is_down
         error = locate_error(error, part, self.pair)
-        # Move instead of failing over: other instances may refuse, and this one may recover.
+        # Keep the request running on the stalled instance until another has taken over (a move), instead of aborting it first (a
+        # failover). Other instances may refuse the request, and this one may recover.
         if self.pair and streaming_from and streaming_from.can_prove:
             self._blame(part, error)
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
@@ -557,7 +574,8 @@ class Run(Generic[T]):
             self._cluster.count_handoff(event.error)
 
     def _blame(self, part: Part, error: KvferryError) -> None:
-        # The KV came from the move's source, so the pair's prefill instance is not at fault.
+        # Blame no instance for a failed KV transfer during a move. The KV came from the previous decode instance, so the pair's
+        # prefill instance is not at fault.
         if self.offer and error.where.stage is Stage.HANDOFF:
             return
         if self.pair is not None and self._only is None:
@@ -599,7 +617,8 @@ class Run(Generic[T]):
         if not self.num_failovers:
             self.cached_tokens = None
             self.completion_tokens = 0
-        # A retry resets the first token only without streaming, because a streaming client has already received it.
+        # A retry discards the output and the time of the first token only if the response is not streamed, because a streaming
+        # client has already received that token.
         if not self._rules.streams:
             self.has_output = False
             self.first_token_at = None

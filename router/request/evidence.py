@@ -1,4 +1,7 @@
-"""Reports the failures, timeouts and successes of attempts to the registry, as :mod:`kvferry.router.fleet.blame` judges them."""
+"""Reports requests' failures, timeouts and successes to the router's registry of instances, which suspends unhealthy ones.
+
+:mod:`kvferry.router.fleet.blame` decides whose fault an error is.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class Evidence:
-    """Suspends or clears instances and pairs according to the outcomes of their requests."""
+    """Stops or resumes routing to instances and prefill/decode pairs, according to the outcomes of their requests."""
 
     def __init__(self, registry: Registry, clock: Clock) -> None:
         self._registry = registry
@@ -45,9 +48,9 @@ class Evidence:
                 self._registry.pair_failed(pair, error, now)
 
     def report_success(self, pair: Pair, demand: Demand) -> None:
-        """Clear the failures of a pair that has produced output.
+        """Clear the recorded failures of a prefill/decode pair that has produced output.
 
-        Tokenizing does not count, because it works while the engine hangs.
+        A request that only tokenizes does not count, because the API server can answer it while the engine hangs.
         """
         if demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes:
             self._ledger.note_success((*pair.key, pair.key), demand.model)
@@ -55,13 +58,14 @@ class Evidence:
                 self._registry.instance_succeeded(name, self._clock.now())
 
     def report_outlier(self, name: str, error: KvferryError, model: str) -> None:
-        """Count an unexplained error against an instance, now that the request has succeeded without it."""
+        """Count an error of unknown cause against the instance ``name``, now that the same request has succeeded elsewhere."""
         if self._ledger.note_outlier(name, model, self._clock.now()):
             log.warning("node is suspended for one model: %s", shown(node=name, model=model, error=error))
 
     def report_timeout(self, pair: Pair, demand: Demand, stage: Stage | None, silent_since: float) -> None:
         """Count a timeout against the instances that the request was waiting for."""
-        # Where decode instances cannot prefill, a prefill starts only once the decode instance has allocated its blocks.
+        # Choose the instances to blame: 0 is prefill and 1 is decode. If the engine's decode instances cannot prefill, a prefill
+        # timeout counts against both, because the prefill starts only once the decode instance has allocated its blocks.
         sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff else (0,)
         for side in sides:
             name = pair.key[side]

@@ -12,20 +12,23 @@ from kvferry.router.scheduling.policy import Flight, Progress
 
 __all__ = ["Feedback"]
 
-# Quotes inside JSON strings are escaped, so generated text cannot match.
+# These patterns find token counts in a response without parsing its JSON. Generated text cannot match them, because quotes inside
+# JSON strings are escaped.
 _PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})')
 _CACHED_TOKENS = re.compile(rb'"(?:cached|remote_prefill_cached|cache_read_input)_tokens": ?(\d{1,9})')
-# The Messages API reports cached tokens separately from its input tokens.
+# The Messages API leaves cached tokens out of its input tokens, so these counts are added to get the prompt's length.
 _CACHE_INPUT_TOKENS = re.compile(rb'"cache_(?:read|creation)_input_tokens": ?(\d{1,9})')
 _OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})')
 
 
 class Feedback:
-    """Reports one attempt's progress to ``flight``, the scheduler's record of it. A probe has none, and reports nothing.
+    """Reports one attempt's progress to ``flight``, the scheduler's record of it.
+
+    For a request that bypasses the scheduler, such as a health probe, ``flight`` is None and nothing is reported.
 
     Attributes:
         num_outputs: Output tokens so far. Each event of a stream counts as one, until the engine reports its usage.
-        is_holding_output: The decode instance's output waits in the router, so that instance is not the cause of a pause.
+        is_holding_output: The router is holding back the decode instance's output, so a pause is not that instance's fault.
     """
 
     def __init__(self, flight: Flight | None, now: Callable[[], float]) -> None:
@@ -90,13 +93,17 @@ class Feedback:
 
     def _note_report(self, report: HandoffReport | None) -> None:
         if self.flight and report:
-            # Take the longer duration, because transfer_seconds omits the waits for a rate cap that tail_seconds includes.
+            # Report the longer of the KV transfer's two durations. transfer_seconds omits waits for a bandwidth limit, whereas
+            # tail_seconds, the time from the end of prefill to the end of the transfer, includes them.
             seconds = max(report.transfer_seconds, report.tail_seconds)
             self.flight.transfer_done(self._now(), report.tokens, report.bytes, seconds, report.tail_seconds)
 
 
 def _find_count(pattern: re.Pattern[bytes], body: bytes) -> int | None:
-    """Return the token count in the pattern's last match. The search starts at the usage, to skip the generated text."""
+    """Return the token count from the last match of ``pattern`` in a response body, or None.
+
+    The search tries the ``usage`` field first, to avoid scanning the generated text.
+    """
     start = body.rfind(b'"usage"')
     found = (start > 0 and pattern.findall(body, start)) or pattern.findall(body)
     return int(found[-1]) if found else None

@@ -6,10 +6,12 @@ Events come from the current attempt, the clock and the client. :mod:`kvferry.ro
         ▲
         └──── WAITING ◀── a retryable failure, a mid-stream failover, or a move
 
-A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING, and
-one to vLLM or SGLang skips GRANTING unless it continues a stream.
+GRANTING reserves KV blocks on the decode instance, and CLOSING waits for the report of the KV transfer. A one-token request to
+kvferry's reference engine only prefills. A request that prefills and decodes on one instance goes from CHOOSING straight to
+DECODING, and one to vLLM or SGLang skips GRANTING unless it continues a stream.
 
-During a move, the previous attempt is held. Until the new one has taken over, a failure returns to DECODING with that one.
+During a *move* to another decode instance, the previous attempt keeps running with its output held back. If the new attempt fails
+before it has produced a token, the request returns to DECODING with the previous one.
 """
 
 from __future__ import annotations
@@ -68,7 +70,8 @@ __all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
 
 
 class State(Enum):
-    __hash__ = object.__hash__  # Enum's own hash is Python code, and each event needs several hashes.
+    # Hash by identity for speed. Enum's own hash is Python code, and each request event needs several hashes.
+    __hash__ = object.__hash__
 
     CHOOSING = "choosing"
     GRANTING = "granting"
@@ -107,7 +110,7 @@ FULL_SECONDS = 15.0
 _ROLLOUT_SECONDS = 30.0
 _FIRST_WAIT_SECONDS = 0.1
 _MAX_WAIT_SECONDS = 1.0
-# How long a complete response waits for the hand-off report.
+# How long a request whose response is complete waits for the prefill instance's report of the KV transfer.
 _REPORT_SECONDS = 0.5
 
 
@@ -117,12 +120,13 @@ class Rules:
 
     Attributes:
         needs_decode: False if prefill alone produces the response.
-        streams: Output reaches the client immediately, so a later attempt must continue it. The exception is a corrupt KV
-            transfer, after which the client has only the first token.
+        streams: Output reaches the client immediately, so a later attempt must continue it instead of starting over. Only a
+            corrupt KV transfer is still retried from the start, because the client then has just the first token.
         deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
-        max_attempts: The count restarts after each failover.
+        max_attempts: The limit on the first try plus its retries. The count restarts after each failover.
         max_failovers: How often a stream may continue on other instances.
-        needs_grant: False if the engine allocates its own blocks. GRANTING then only prepares the attempts after a failover.
+        needs_grant: Whether the router must reserve KV blocks on the decode instance, in the state GRANTING. It is False if the
+            engine allocates them itself. Only attempts after a failover then enter that state, to prepare the continuation.
     """
 
     needs_decode: bool
@@ -137,7 +141,7 @@ class Rules:
 class _Source:
     """The state of the attempt that a moving request is leaving, kept in case the move fails.
 
-    ``has_output`` is False if its response is not a stream.
+    ``has_output`` says whether that attempt has delivered any output, which it has not if the response is not streamed.
     """
 
     has_output: bool
@@ -245,7 +249,8 @@ class Attempts:
     def _decoded(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, Decoded)  # noqa: S101 - guaranteed by the transition table
         self._has_token = self._has_decoded = True
-        # Output shows that the decode instance has adopted the KV blocks, so there is no grant left to revoke.
+        # Output shows that the decode instance has adopted the KV blocks, so their reservation (grant) no longer needs to be
+        # revoked if the attempt ends.
         self._grant_open = False
         if not event.last:
             return [Emit()]
@@ -267,7 +272,10 @@ class Attempts:
         return self._fail(Failed(event.part, _ended_early(event.part)), now)
 
     def _close(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """Stop waiting for the hand-off report of a complete response, and end successfully, on a prefill or timer event."""
+        """End a request successfully whose response is complete, and which was only waiting for the report of its KV transfer.
+
+        Any event of the prefill step or of a timer ends that wait. Late decode events are ignored.
+        """
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
         return [*self._stop("the response is complete"), *self._end(None)]
@@ -276,7 +284,8 @@ class Attempts:
         assert isinstance(event, Failed)  # noqa: S101 - guaranteed by the transition table
         if event.part is Part.PREFILL and self._has_decoded:
             self._running.discard(Part.PREFILL)
-            return []  # The KV has arrived, so decode continues without the hand-off report.
+            # Ignore the prefill's failure: the KV has arrived, so decode continues, and only the report of the transfer is lost.
+            return []
         return self._fail(event, now)
 
     def _fail(self, event: Failed, now: float) -> Sequence[Command]:
@@ -289,7 +298,8 @@ class Attempts:
         is_optional = self._source is not None and not self._source.is_failover
         if is_optional or self._has_followed(event):
             return [*commands, *self._stay_or_end(event.error)]
-        # A refusal is always retried. That cannot loop forever, because each instance refuses a request only once.
+        # If an instance refuses to continue the stream, always try another. That cannot loop forever, because an instance that
+        # has refused is not chosen again.
         if isinstance(event.error, RefusedError) and not self._has_token:
             commands.append(Retry(event.part, event.error))
             wait = 0.0
@@ -351,7 +361,7 @@ class Attempts:
         return [*self._stop("the request stays"), *self._stay_or_end(event.error)]
 
     def _stay_or_end(self, error: KvferryError | None) -> list[Command]:
-        """Return to the source of the current move if there is one, and otherwise end the request."""
+        """If the request is moving between decode instances, continue it on the one that it was leaving. Otherwise end it."""
         source = self._source
         if source is None:
             return self._end(error)
@@ -371,7 +381,8 @@ class Attempts:
     def _may_retry(self, event: Failed, now: float) -> bool:
         reason = event.error.reason
         if event.crashed and not event.has_run:
-            return False  # Replaying the request could crash one engine after another.
+            # Do not retry after an engine crash, because replaying the request could crash one engine after another.
+            return False
         if event.part is Part.CHOICE or (self._rules.streams and self._has_token and not self._is_corrupt_transfer(reason)):
             return False
         if now < self._rules.deadline and find_scope(event.error) is Scope.MODEL:

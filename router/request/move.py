@@ -1,7 +1,7 @@
-"""The state of a request that is moving, and the choice of the instances to which it moves.
+"""The state of a running request that is moving from one decode instance (the source) to another (the target).
 
-A move makes before it breaks. The attempt on the source keeps running, but is *held*: it passes nothing on to the client. Once
-the target has produced its next token, the source's attempt ends. After any failure until then, it simply goes on.
+The attempt on the source keeps running, but is *held*: it passes nothing on to the client. Once the target has produced the next
+token, the source's attempt ends. If the move fails before then, the request continues on the source.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from kvferry.router.request.feedback import Feedback
 
 @dataclass(slots=True, eq=False)
 class Move:
-    """A request's move to another decode instance. ``attempt``, ``pair`` and ``feedback`` are those that it is leaving.
+    """A running request's move from one decode instance (the source) to another (the target).
+
+    ``attempt``, ``pair`` and ``feedback`` belong to the source, and are restored if the move fails.
 
     Attributes:
-        target: The decode instance to move to. It is None if the source seems hung, and the move is then placed like a failover.
-        offer: The KV that the source has offered, if its engine needs that.
+        target: The decode instance to move to. It is None if the source seems hung, and the scheduler then chooses one.
+        offer: The source's promise to hand off the request's KV to the target, if the engine needs one.
         seconds: How long the target has to take over.
-        ended: Several tasks wait for it, so they use ``asyncio.wait``, which does not cancel it.
-        has_lost_source: The held attempt has failed, so ``seconds`` no longer applies.
+        ended: Resolves when the move succeeds or fails. Wait with ``asyncio.wait``, so that a cancelled waiter does not cancel it
+            for the others.
+        has_lost_source: The attempt on the source has failed. There is nothing to return to, so ``seconds`` no longer applies.
         has_stayed: The move has ended, and the request is still on its source.
-        error: The failure that made it stay. There is none if the source finished or recovered first.
+        error: Why the move failed. It is None if the move was called off because the source finished or recovered first.
     """
 
     pair: Pair

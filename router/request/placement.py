@@ -45,7 +45,9 @@ async def place_attempt(
 
 
 def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str]) -> Flight:
-    """Place a request on its move's target, with a prefill instance that is not ``excluded`` if its engine uses one.
+    """Schedule a moving request on its target decode instance, and return the scheduler's record of the new attempt.
+
+    If the engine also needs a prefill instance, one that is not in ``excluded`` is chosen.
 
     Raises:
         NoWorkersError: The target has left, or it needs a prefill instance and there is none.

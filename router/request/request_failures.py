@@ -17,7 +17,8 @@ from kvferry.router.scheduling.policy import Demand, Failures
 __all__ = ["RequestFailures", "locate_error"]
 
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
-# After this time, an instance that has refused a request may have got the weights or the adapter that it lacked.
+# For this long, a request avoids an instance that has refused to continue it. After that, the instance may have loaded the
+# weights or the adapter that it lacked.
 _REFUSAL_SECONDS = 30.0
 # How long a failover waits for a replacement to become ready, or for an instance to get over a brief failure.
 _MAX_FAILOVER_WAIT_SECONDS = 10.0
@@ -25,10 +26,12 @@ _MAX_FAILOVER_WAIT_SECONDS = 10.0
 
 @dataclass(slots=True)
 class _Interruption:
-    """A mid-stream failure of ``pair``. ``span`` stays open until the client receives output again.
+    """A mid-stream failure of the prefill/decode ``pair``.
+
+    ``span`` is its entry in the request's timeline, which ends when the client receives output again.
 
     Attributes:
-        may_return: Only the connection has failed, so the stream can resume where it was, once, if no other instance fits.
+        may_return: Only the connection has failed, so the stream may resume once on the same instance if no other can take it.
     """
 
     pair: Pair
@@ -43,14 +46,18 @@ class _Interruption:
 
 
 class RequestFailures:
-    """The failures of one request. ``is_counted`` is False if an audit causes them on purpose."""
+    """Records one request's failures, to choose the instances that it avoids and the error that its client gets.
+
+    ``is_counted`` is False if an audit causes the failures on purpose, which keeps them out of the metrics.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.is_counted = True
         self._interruption: _Interruption | None = None
         self._cluster = cluster
         self._failures = Failures()
-        self._suspects: dict[str, KvferryError] = {}  # Healthy instances on which the request has failed.
+        # Seemingly healthy instances on which the request has failed. They are blamed only if it then succeeds elsewhere.
+        self._suspects: dict[str, KvferryError] = {}
         self._last_error: KvferryError | None = None
         # When and why each instance has refused to continue the request.
         self._refusals: dict[str, tuple[float, KvferryError]] = {}
@@ -59,8 +66,8 @@ class RequestFailures:
     def find_avoided(self, demand: Demand | None = None) -> Failures:
         """Return the instances and pairs that the request's next attempt must avoid, or should avoid if it can.
 
-        Announcements are always a little old. So an instance that can check a trail itself is avoided because of them only while
-        a more promising one can serve ``demand``.
+        The weights that an instance has announced may be out of date. So if an instance seems to have other weights, but checks
+        for itself whether it can continue a stream, it is avoided only while a better one can serve the request, ``demand``.
         """
         failures = self._failures
         failures.excluded = set()
@@ -76,9 +83,10 @@ class RequestFailures:
         return failures
 
     def take_drained_pair(self) -> Pair | None:
-        """Return the instances of an interrupted stream, once, if the stream may resume on them.
+        """Return the instances on which a stream was interrupted, as a last resort for resuming it, or None.
 
-        This bypasses the scheduler, which would never choose a drained instance.
+        They are returned only if just the connection failed, and only once per interruption. This bypasses the scheduler, which
+        would never choose a draining instance.
         """
         interruption = self._interruption
         if interruption is None or not interruption.may_return:
@@ -88,9 +96,9 @@ class RequestFailures:
         return interruption.pair if origin.kv_format.engine == SGLANG else Pair(origin, origin)
 
     def may_wait(self) -> bool:
-        """Return whether a failover that has no instance should wait for one.
+        """Return whether an interrupted stream for which no instance is available should wait for one to become ready.
 
-        It does not wait once an instance has refused it.
+        It waits for a limited time, and not at all once some instance has refused to continue it.
         """
         interruption = self._interruption
         if interruption is None or not interruption.instance.can_prove or self._refusals:
@@ -98,7 +106,7 @@ class RequestFailures:
         return self._cluster.clock.now() - interruption.noticed_at < _MAX_FAILOVER_WAIT_SECONDS
 
     def forget_recovered(self) -> None:
-        """Allow retries on instances that failed this request but are ready again, unless the request may have caused that."""
+        """Allow retries on instances that failed this request but are ready again, unless the request may be at fault."""
         records = self._cluster.registry.records
         for failed in (self._failures.prefills, self._failures.decodes):
             for name, error in list(failed.items()):
@@ -146,7 +154,10 @@ class RequestFailures:
         return f"{error.what}: {error.why}".removesuffix(": ") if error else ""
 
     def note_stay(self, error: KvferryError | None) -> None:
-        """Record that a move has failed. Only the refusals are remembered, so that the next move avoids those instances."""
+        """Record that a move has failed and the request stays on its decode instance.
+
+        Of the move's failures, only the instances that refused the request are remembered, so that the next move avoids them.
+        """
         self._note_refusal(error)
         self._failures = Failures()
         self._suspects.clear()
@@ -189,7 +200,8 @@ class RequestFailures:
             if error.reason not in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
                 error = explain_failure(interruption.error, self._describe_obstacle(error, interruption.instance))
         elif self._resumed_after and isinstance(error, InvalidRequestError):
-            # The first instance accepted the request, so report the failure that interrupted it, and not an invalid request.
+            # The instance that resumed the stream calls the request invalid, but the first one accepted it. So report the failure
+            # that interrupted the stream, and do not blame the client.
             error = explain_failure(self._resumed_after, error.what)
         # No other instance could try the request, so the client gets the engine's error.
         elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):

@@ -27,7 +27,10 @@ class Step(msgspec.Struct):
 
 
 class StepTasks:
-    """The live steps of one request. When a step's last event starts another step, that one reuses its task."""
+    """Runs the steps of one request, such as prefill and decode, as asyncio tasks.
+
+    If a step starts another as it finishes, the new step reuses its task.
+    """
 
     def __init__(self) -> None:
         # All steps run in this context, so that their trace spans are siblings even though one step starts the next.
@@ -35,13 +38,14 @@ class StepTasks:
         self._tasks: dict[Part, asyncio.Task[None]] = {}
         self._free: asyncio.Task[None] | None = None  # The task whose step is just finishing, which the next step can reuse.
         self._next: Step | None = None  # The step that will run next on the finishing step's task.
-        # The decode step of a move's source. It keeps running, but its events are not reported.
+        # During a move, the decode task on the instance that the request is leaving. It keeps running, but its events are not
+        # reported.
         self._held: asyncio.Task[None] | None = None
 
     def is_in_step(self) -> bool:
-        """Return whether the calling task is a live step.
+        """Return whether the calling task runs one of the request's current steps, and has not been cancelled or set aside.
 
-        Callers must not keep the task: once cancelled, it would form a reference cycle.
+        Use this instead of keeping a reference to the task, which would form a reference cycle once the task is cancelled.
         """
         return asyncio.current_task() in self._tasks.values()
 
@@ -66,9 +70,9 @@ class StepTasks:
         return self._held is not None and self._held is asyncio.current_task()
 
     def hold(self) -> None:
-        """Keep the current decode step running during a move, while the target's starts.
+        """Set the running decode task aside without cancelling it, so that a move can start another on the target instance.
 
-        It must not finish until it is restored.
+        The task that is set aside must not finish before :meth:`restore_held` makes it current again.
         """
         self._held = self._tasks.pop(Part.DECODE)
 
@@ -87,7 +91,10 @@ class StepTasks:
             step = self._finish(step, await step.work())
 
     def _finish(self, step: Step, endings: Sequence[Ending]) -> Step | None:
-        """Report the last events of the calling step, and return the first step that they have started."""
+        """Pass a finished step's final events to the request's state machine.
+
+        If they start further steps, return the first, which the calling task then runs.
+        """
         tasks = self._tasks
         part = step.part
         self._free = asyncio.current_task()

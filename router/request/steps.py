@@ -42,7 +42,8 @@ __all__ = [
 class Part(Enum):
     """A step of an attempt that can fail or be cancelled."""
 
-    __hash__ = object.__hash__  # Enum's own hash is Python code, and each event needs several hashes.
+    # Hash by identity for speed. Enum's own hash is Python code, and each request event needs several hashes.
+    __hash__ = object.__hash__
 
     CHOICE = "choice"
     GRANT = "grant"
@@ -58,17 +59,20 @@ _STAGES = {Part.CHOICE: Stage.ADMISSION, Part.GRANT: Stage.GRANT, Part.PREFILL: 
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """The policy chose instances. If ``aggregated`` is set, the decode instance also runs prefill."""
+    """Event: the scheduler has chosen the instances. If ``aggregated`` is set, the decode instance also runs prefill."""
 
     aggregated: bool = False
 
 
 class Granted(msgspec.Struct, frozen=True):
-    """The decode side reserved blocks."""
+    """Event: the decode instance has reserved blocks for the request's KV."""
 
 
 class DecodeReady(msgspec.Struct, frozen=True):
-    """Decode can start. Replaces FirstToken for engines whose decode instance generates the entire response."""
+    """Event: the decode request can be sent.
+
+    It ends the wait for prefill on engines whose decode instance generates the entire response, including the first token.
+    """
 
 
 class FirstToken(msgspec.Struct, frozen=True):
@@ -81,7 +85,8 @@ class FirstToken(msgspec.Struct, frozen=True):
 class Decoded(msgspec.Struct, frozen=True):
     """Decode produced output. If ``last`` is set, it ends the response.
 
-    ``has_token`` is False for as long as the attempt's events have only opened a stream, such as with a role.
+    ``has_token`` is False while the stream has had only opening chunks without a token, such as the chat delta that names the
+    assistant role.
     """
 
     last: bool
@@ -93,18 +98,18 @@ class Reported(msgspec.Struct, frozen=True):
 
 
 class Closed(msgspec.Struct, frozen=True):
-    """A stream ended without an error."""
+    """Event: the engine's response stream for the prefill or decode step (``part``) has ended without an error."""
 
     part: Part
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """A step failed.
+    """Event: one step of the request's current attempt, such as its prefill or decode, has failed.
 
     Attributes:
         crashed: The engine died while running the request, which may be the cause.
         resumable: Another attempt could continue after the output that the client has.
-        has_run: The request is known to have got through an engine step, although it has no output.
+        has_run: The request has no output, but is known to have completed an engine step. It may then be retried after a crash.
     """
 
     part: Part
@@ -124,11 +129,14 @@ class Moved(msgspec.Struct, frozen=True):
 
 
 class TookOver(msgspec.Struct, frozen=True):
-    """The target of the move has produced its next token."""
+    """Event: the decode instance to which the request is moving has produced the next token, which completes the move."""
 
 
 class Stayed(msgspec.Struct, frozen=True):
-    """The move is cancelled, because of ``error`` or because its source has finished or recovered."""
+    """Event: the request's move to another decode instance is cancelled, and it stays where it was.
+
+    The cause is ``error``, or else that the original instance has finished the request or recovered.
+    """
 
     error: KvferryError | None = None
 
@@ -201,7 +209,10 @@ class Blame(msgspec.Struct, frozen=True):
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Command to discard the current attempt before the next one. With ``resumes``, the next continues its output."""
+    """Command to discard the failed attempt and prepare another.
+
+    If ``resumes`` is set, the new attempt continues after the output that the client already has, instead of starting over.
+    """
 
     part: Part
     error: KvferryError
@@ -209,15 +220,21 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """Start a move: hold back the output of this attempt, which has not failed. The next attempt continues that output."""
+    """Command to start moving the request to another decode instance.
+
+    The current attempt keeps running with its output held back, and the next attempt continues the response.
+    """
 
 
 class ReleaseSource(msgspec.Struct, frozen=True):
-    """End the attempt on the move's source, because the target has taken over."""
+    """Command to abort the request on the decode instance that it is leaving, once the new one has taken over or it has ended."""
 
 
 class RestoreSource(msgspec.Struct, frozen=True):
-    """End the attempt on the move's target, and continue the one on its source. ``error`` is the target's failure, if any."""
+    """Command to abandon a move: abort the request on the new decode instance, and continue it on the original one.
+
+    ``error`` is the new instance's failure, if any.
+    """
 
     error: KvferryError | None
 

@@ -15,7 +15,8 @@ from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
 
 __all__ = ["Candidate", "Option", "Span", "Timeline"]
 
-# Unchosen instances to record for each role. The limit keeps the cost of a request independent of the size of the fleet.
+# How many instances that the scheduler did not choose are recorded per role (prefill or decode), to explain its choice. The limit
+# keeps the cost of a request independent of the size of the fleet.
 _MAX_ALTERNATIVES = 4
 
 
@@ -50,7 +51,10 @@ class Option(NamedTuple):
 
 
 class Timeline(msgspec.Struct):
-    """The stages of all attempts, and the candidates of the last one. It holds nothing of the prompt."""
+    """The timed stages of all of a request's attempts, and the instances that the scheduler considered for the last attempt.
+
+    It holds no prompt content.
+    """
 
     spans: list[Span] = msgspec.field(default_factory=list)
     candidates: list[Candidate] = msgspec.field(default_factory=list)
@@ -70,14 +74,17 @@ class Timeline(msgspec.Struct):
         self.lacks_fastokens |= not reported.has_fastokens
 
     def find_tokenized_at(self, call: Span | None) -> float:
-        """Return when the engine had tokenized the request of a span, or minus infinity if it has not reported that."""
+        """Return when the engine finished tokenizing for the prefill or decode ``call``, or minus infinity if it has not said."""
         for span in self._tokenizing:
             if call and span.name == call.name and call.start <= span.start <= call.end:
                 return span.end
         return -math.inf
 
     def note_choice(self, registry: Registry, flight: Flight) -> None:
-        """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
+        """Record a routing decision for the dashboard: the chosen instances, those with the best cache hits, and a few others.
+
+        Call this after the request has been added to the chosen instances' load, from which it is subtracted here.
+        """
         demand = flight.demand
         chosen = (flight.prefill, flight.decode)
         hits = demand.hit_ratios
@@ -107,7 +114,7 @@ class Timeline(msgspec.Struct):
                 self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
 
     def list_options(self) -> list[Option]:
-        """Return the predictions for the chosen option and the runners-up."""
+        """Return the scheduler's latency predictions for the prefill/decode pair that it chose and for the next best ones."""
         options: list[Option] = []
         for each in self._predictions:
             plan = each.plan

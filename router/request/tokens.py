@@ -1,4 +1,7 @@
-"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass. Pure (no I/O)."""
+"""Parses and hashes a prompt's token IDs as an array.
+
+With the C++ extension, parsing and hashing each take one pass over the prompt. Pure (no I/O).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def to_tokens(value: object) -> Tokens | None:
 
 
 def parse_tokens(text: bytes | memoryview) -> Tokens | None:
-    """Like :func:`to_tokens`, for the text of a JSON array."""
+    """Parse the text of a JSON array into token IDs, or return None if it is empty or is not an array of token IDs."""
     if HAS_CORE:
         return np.frombuffer(packed, np.uint32) if (packed := native.prompts.parse_tokens(text)) else None
     try:
@@ -42,5 +45,8 @@ def parse_tokens(text: bytes | memoryview) -> Tokens | None:
 def hash_keys(
     namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, tokens: Tokens, extra_keys: Sequence[bytes] = ()
 ) -> list[BlockKey]:
-    """Return the same keys as :func:`kvferry.keys.block_keys`."""
+    """Return the block keys of a prompt whose token IDs are a NumPy array.
+
+    They equal those of :func:`kvferry.keys.block_keys`.
+    """
     return hash_prompt(namespace, fingerprint, block_tokens, array("I", tokens.tobytes()), extra_keys)

@@ -15,7 +15,7 @@ from kvferry.router.request.timeline import Span, Timeline
 
 
 class TtftStage(StrEnum):
-    """The values are metric labels and JSON keys."""
+    """A stage of a request's time to first token. The values appear as metric labels and JSON keys, so they must not change."""
 
     PARSE = "parse"
     """The router receives and parses the body."""
@@ -30,7 +30,7 @@ class TtftStage(StrEnum):
     PREFILL = "prefill"
     """The request waits in the engine, which loads stored KV and computes the rest."""
     TRANSFER = "transfer"
-    """KV is on the wire."""
+    """The KV is being transferred from the prefill instance to the decode instance."""
     DECODE = "decode"
     """The decode instance schedules the request, copies the KV in and responds."""
 
@@ -43,7 +43,10 @@ _NO_SECONDS = dict.fromkeys(TtftStage, 0.0)
 def split_ttft(
     timeline: Timeline, arrived: float, first_token_at: float, pair: Pair, report: HandoffReport | None
 ) -> dict[TtftStage, float]:
-    """Return the seconds of every stage. ``pair`` and ``report`` are those of the request's last attempt."""
+    """Return how many seconds of a request's time to first token each stage took.
+
+    ``pair`` has the instances of the request's last attempt, and ``report`` describes that attempt's KV transfer.
+    """
     spans = [span for span in timeline.spans if span.start <= first_token_at]
     if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
         report = None  # Ignore the hand-off report of a failover, because that transfer happened after the first token.
@@ -81,17 +84,20 @@ def _list_boundaries(
         return [*boundaries, (TtftStage.TOKENIZE, decode_ready), (TtftStage.PREFILL, math.inf)]
 
     prefill_ready = timeline.find_tokenized_at(prefill)
-    if prefill_ready == -math.inf and prefill.end >= first_token_at:  # A short stream can end before the prefill response.
+    # A short stream can end before the prefill response has reported its tokenizing time, so use the decode instance's instead.
+    if prefill_ready == -math.inf and prefill.end >= first_token_at:
         prefill_ready = decode_ready
     busy = report.transfer_seconds if report else 0.0
     tail = report.tail_seconds if report else 0.0
-    # SGLang prefills once decode has the request, and responds only after the transfer.
+    # SGLang starts a prefill only once the decode instance has the request, and its prefill response follows the KV transfer. So
+    # the computation starts after both have tokenized, and ends before that response by the rest of the transfer (tail).
     if pair.decode.kv_format.engine == SGLANG:
         prefill_ready = max(prefill_ready, decode_ready)
         prefilled = min(prefill.end, first_token_at) - tail
     else:
         prefilled = min(prefill.end, first_token_at - tail)
-    # The sidecar reports only durations. The transfer cannot have started before the decode instance had the tokens.
+    # Estimate when the KV transfer ended, because the sidecar reports only durations. It cannot have started before the decode
+    # instance had tokenized the prompt.
     transferred = max(prefilled + tail, decode_ready + busy)
     return [
         *boundaries,
