@@ -1,4 +1,7 @@
-"""Registers a worker's GPU memory for GPUDirect RDMA, from its request to its release. The protocol is in ``device_export``."""
+"""Registers a worker's GPU memory for GPUDirect RDMA when the worker asks, and deregisters it afterwards.
+
+The module ``device_export`` defines the messages between the worker and the sidecar.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _REQUEST_SECONDS = 5.0
-_SYS_PIDFD_OPEN = 434  # The system call has this number on both x86-64 and AArch64.
+_SYS_PIDFD_OPEN = 434  # pidfd_open has this system call number on both x86-64 and AArch64.
 
 
 async def serve_loan(
@@ -41,11 +44,12 @@ async def serve_loan(
     client: socket.socket,
     turns: MutableMapping[int, asyncio.Lock] | None = None,
 ) -> None:
-    """Keep the worker's GPU memory registered until it asks for it back or detaches.
+    """Keep the worker's GPU memory registered for RDMA until the worker asks for it back or detaches.
 
-    Confirm the release once no NIC can access the memory.
+    The worker gets a confirmation once no NIC can access the memory any more.
 
-    The loans of different views run concurrently. Those of one view wait for each other on its lock in ``turns``.
+    A worker can export several sets of KV cache groups (views) separately. Calls for different views run concurrently. Calls for
+    the same view run one at a time, under that view's lock in ``turns``.
     """
     client.setblocking(False)
     registered = ExitStack()
@@ -119,7 +123,8 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        # Only a plain cache can be compared with the pool. With cache groups, the pool's slots are opaque bytes.
+        # Compare the GPU cache's layout with the pool's only if the model has no separate KV cache groups. With groups, the
+        # pool's staging slots are opaque bytes, whose layout says nothing about the model.
         if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()

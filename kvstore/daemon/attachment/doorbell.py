@@ -1,6 +1,6 @@
-"""Reads a worker's doorbell on a dedicated thread and feeds the ready pages to their hand-offs.
+"""Forwards the KV pages that a worker reports as written to their outgoing hand-offs, on a dedicated thread.
 
-``transfer/native/doorbell.hpp`` describes the ring buffer.
+The reports arrive through the *doorbell*, a shared-memory ring buffer that ``transfer/native/doorbell.hpp`` describes.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ __all__ = ["DoorbellReader"]
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS = 1.0
-"""Poll interval while idle. A new record wakes the thread immediately."""
+"""How long the idle reader thread sleeps between polls. A new report from the worker wakes it immediately."""
 
 _RETRY_SECONDS = 0.002
 """Retry interval for a hand-off whose send queue is full."""
 
 
 class DoorbellReader:
-    """The reading end of a doorbell. Use it on the event loop, except for :meth:`turn`, which runs on the reader thread.
+    """Reads the doorbell, the shared-memory ring in which a worker reports the KV pages that it has written.
+
+    Use it on the event loop, except for :meth:`turn`, which runs on the reader thread.
 
     ``descriptors`` holds the ring buffer and eventfd to pass to the worker.
 
@@ -62,7 +64,8 @@ class DoorbellReader:
             ) from error
         self._clock = clock
         self._broken = broken
-        self._lock = threading.Lock()  # The lock guards the queues and feeds, and is never held while calling a hand-off.
+        # The lock guards the queues of written pages and the map of their hand-offs. It is never held while calling a hand-off.
+        self._lock = threading.Lock()
         self._announced = PushQueues(layers)
         self._feeds: dict[int, Handoff] = {}
         self._close_error: KvferryError | None = None
@@ -77,19 +80,22 @@ class DoorbellReader:
         return self._close_error is not None
 
     def start(self) -> None:
-        """Start the reader thread, or with ``starts_on_use`` have the first push do so."""
+        """Start the reader thread. If ``starts_on_use`` is set, the first outgoing transfer starts it instead."""
         self._needs_thread = self.starts_on_use
         if not self.starts_on_use:
             self._thread.start()
 
     @property
     def dropped(self) -> int:
-        """The number of doorbell records that were discarded because no outgoing transfer used them."""
+        """The number of the worker's reports of written pages that were discarded because no outgoing transfer used them."""
         with self._lock:
             return self._announced.dropped
 
     def expect(self, push: int, grant: Grant) -> None:
-        """Start queueing the doorbell records of an outgoing transfer. Raises ProtocolError if its ID was used before."""
+        """Start queueing the worker's reports of written pages for the outgoing transfer with the ID ``push``.
+
+        Raises ProtocolError if that ID was used before.
+        """
         with self._lock:
             if self._close_error is not None:
                 raise copy.copy(self._close_error) from self._close_error.__cause__
@@ -99,7 +105,10 @@ class DoorbellReader:
             self._announced.expect(push, grant)
 
     def feed(self, push: int, handoff: Handoff) -> None:
-        """Submit the pages of ``push`` to ``handoff`` as they become ready, then finish it. An invalid record aborts it."""
+        """Submit the pages of the outgoing transfer ``push`` to ``handoff`` as the worker reports them written.
+
+        The worker's final report finishes the hand-off, and an invalid report aborts it.
+        """
         with self._lock:
             if self._close_error is not None:
                 raise copy.copy(self._close_error) from self._close_error.__cause__
@@ -107,13 +116,16 @@ class DoorbellReader:
         self._wake()
 
     def forget(self, push: int) -> None:
-        """Discard further doorbell records of an outgoing transfer. A span that is being submitted may still reach it."""
+        """Discard the worker's further reports of written pages for the outgoing transfer ``push``.
+
+        Pages that the reader thread is submitting at this moment may still be sent.
+        """
         with self._lock:
             self._announced.forget(push)
             self._feeds.pop(push, None)
 
     def close(self) -> None:
-        """Fail all open pushes and signal the thread to exit."""
+        """Fail all unfinished outgoing transfers of this worker, and signal the reader thread to exit."""
         why = "its attachment to the sidecar ended"
         self._end(PeerUnavailableError("the worker detached", where=Where(stage=Stage.HANDOFF), why=why, hint="Retry."))
         if self.descriptors is not None:
@@ -121,7 +133,8 @@ class DoorbellReader:
                 os.close(fd)
         self.descriptors = None
         self._wake()
-        # Dropping the doorbell frees its descriptors now, although the session may live until a full garbage collection.
+        # Drop the ring buffer to free its file descriptors now. The worker's session, which refers to this reader, may live until
+        # a full garbage collection.
         self._doorbell = None
 
     def join(self, seconds: float) -> bool:
@@ -131,16 +144,17 @@ class DoorbellReader:
         return not self._thread.is_alive()
 
     def patience(self) -> float:
-        """Return the timeout in seconds for the next :meth:`turn`."""
+        """Return how many seconds the reader thread may wait for the worker's next report before it polls again."""
         return self._timeout
 
     def turn(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for records, then dispatch all queued spans."""
+        """Wait up to ``seconds`` for the worker to report written pages, and submit all queued pages to their hand-offs."""
         try:
             self._dispatch(seconds)
         except ProtocolError as error:
             self._fail(error)
-        except Exception as unexpected:  # An uncaught exception would end the thread without failing its pushes.
+        except Exception as unexpected:
+            # An uncaught exception would end the reader thread and leave the outgoing transfers waiting.
             log.exception("the doorbell thread failed")
             self._fail(InternalError("the doorbell thread failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected)))
 
@@ -172,7 +186,7 @@ class DoorbellReader:
             raise ProtocolError("the worker's doorbell is broken", where=where, why=str(error)) from error
 
     def _submit(self, push: int, handoff: Handoff) -> bool:
-        """Submit a push's queued spans. Return False if the hand-off's send queue is full."""
+        """Submit the queued pages of one outgoing transfer to its hand-off. Return False if the send queue is full."""
         try:
             while True:
                 with self._lock:
@@ -200,7 +214,10 @@ class DoorbellReader:
             self._broken(error)
 
     def _end(self, error: KvferryError) -> bool:
-        """Fail all open pushes with ``error`` and reject new ones. Return False if already closed."""
+        """Fail all unfinished outgoing transfers with ``error``, and reject new ones.
+
+        Return False if the reader was already closed.
+        """
         with self._lock:
             if self._close_error is not None:
                 return False

@@ -1,7 +1,7 @@
-"""Queues a worker's doorbell records until their hand-offs consume them. Pure (no I/O).
+"""Queues a worker's reports of written KV pages (doorbell records) until their transfers send those pages. Pure (no I/O).
 
-Every record is validated, and an invalid one fails only its own push. A record can arrive before the RPC that opens its push, so
-records of unknown pushes are buffered briefly before they are counted and dropped.
+A *push* is one outgoing transfer. Every record is validated, and an invalid one fails only its own push. A record can arrive
+before the RPC that opens its push, so records of unknown pushes are buffered briefly before they are counted and dropped.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ from kvferry.transfer.send.doorbell import Announcement, Kind
 __all__ = ["EARLY_SECONDS", "MAX_EARLY", "MAX_WAITING", "PushQueues", "clip_span"]
 
 EARLY_SECONDS = 5.0
-"""How long records are buffered for a push that has not been opened yet."""
+"""How long the worker's reports of written pages are buffered if the RPC that opens their transfer has not arrived yet."""
 
 MAX_EARLY = 1 << 14
-"""Maximum number of buffered records across all unopened pushes."""
+"""The maximum number of buffered reports of written pages, across all transfers that no RPC has opened yet."""
 
 MAX_WAITING = 1 << 16
-"""Maximum number of queued records per push. A 128k-token prompt in 256-token chunks over 80 layers produces 40,000."""
+"""The maximum number of queued reports of written pages for one outgoing transfer.
+
+A 128k-token prompt in 256-token chunks over 80 layers produces 40,000.
+"""
 
 _MAX_ENDED = 1 << 12
 
 
 @dataclass(slots=True)
 class _Push:
-    """The queue of an open push. Once ``error`` is set, further records are dropped."""
+    """The written pages that one outgoing transfer has yet to send. Once ``error`` is set, no more are queued."""
 
     grant: Grant
     waiting: deque[PagesReady] = field(default_factory=deque)
@@ -45,18 +48,22 @@ class _Early:
 
 
 class PushQueues:
-    """The doorbell queues of one worker session, for a pool of ``layers`` layers. ``dropped`` counts discarded records."""
+    """Queues one worker's reports of written KV pages (doorbell records), separately for each outgoing transfer.
+
+    ``layers`` is the pool's number of layers, and ``dropped`` counts the discarded reports.
+    """
 
     def __init__(self, layers: int) -> None:
         self._layers = layers
         self._pushes: dict[int, _Push] = {}
         self._early: dict[int, _Early] = {}
         self._early_records = 0
-        self._ended: dict[int, None] = {}  # This ordered set has the recently ended pushes, oldest first.
+        # The IDs of recently ended transfers, oldest first. They are kept to reject late reports and reuse of an ID.
+        self._ended: dict[int, None] = {}
         self.dropped = 0
 
     def expect(self, push: int, grant: Grant) -> None:
-        """Start the queue of an outgoing transfer, with any doorbell records that arrived early.
+        """Create the queue of an outgoing transfer, including any pages that the worker has already reported for it.
 
         Raises ProtocolError if the transfer's ID was used before.
         """
@@ -82,7 +89,10 @@ class PushQueues:
                 self._buffer(record, now)
 
     def first(self, push: int) -> PagesReady | None:
-        """Return the push's oldest queued span, or None. Raises ProtocolError if the worker sent an invalid record."""
+        """Return the oldest queued range of pages of an outgoing transfer, or None.
+
+        Raises ProtocolError if the worker has sent an invalid report for that transfer.
+        """
         found = self._pushes.get(push)
         if found is None:
             return None
@@ -91,23 +101,27 @@ class PushQueues:
         return found.waiting[0] if found.waiting else None
 
     def taken(self, push: int) -> None:
-        """Dequeue the span that :meth:`first` returned. Do not call :meth:`take` in between, which may extend it."""
+        """Dequeue the oldest range of pages of an outgoing transfer, after the caller has peeked at it and submitted it.
+
+        Do not queue new reports (:meth:`take`) between the peek and this call. They may extend that range, and the added pages
+        would be lost.
+        """
         found = self._pushes.get(push)
         if found is not None and found.waiting:
             found.waiting.popleft()
 
     def is_whole(self, push: int) -> bool:
-        """Return whether the final record has arrived and the queue is empty."""
+        """Return whether the worker has sent its final report for an outgoing transfer, and no pages remain queued."""
         found = self._pushes.get(push)
         return found is not None and found.whole and not found.waiting
 
     def forget(self, push: int) -> None:
-        """Close a push. Later records for it are dropped."""
+        """Remove the queue of an outgoing transfer. Pages that the worker reports for it later are dropped."""
         if self._pushes.pop(push, None) is not None:
             self._end(push)
 
     def expire(self, now: float) -> None:
-        """Drop records that have been buffered for longer than EARLY_SECONDS."""
+        """Drop the buffered page reports of each transfer that no RPC has opened within EARLY_SECONDS of its first report."""
         for push in [push for push, early in self._early.items() if now - early.since >= EARLY_SECONDS]:
             self._drop_early(push)
 
@@ -140,7 +154,8 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        # Making room in the buffer may have dropped earlier records of this same transfer, which ends it.
+        # Check for an ended transfer only now. Making room in the buffer ends the oldest unopened transfer, which may be this
+        # one.
         if record.push in self._ended:
             self.dropped += 1
             return
@@ -149,7 +164,7 @@ class PushQueues:
         self._early_records += 1
 
     def _drop_early(self, push: int) -> None:
-        """Drop a push's buffered records and prevent it from opening, because it could never complete."""
+        """Drop an unopened transfer's buffered page reports, and refuse to open it later, since it could never complete."""
         count = len(self._early.pop(push).records)
         self._early_records -= count
         self.dropped += count
@@ -162,7 +177,10 @@ class PushQueues:
 
 
 def clip_span(span: PagesReady, grant: Grant) -> PagesReady | None:
-    """Return ``span`` clipped to the grant's tokens [cached_tokens, tokens), or None if they do not overlap."""
+    """Clip a range of pages to the tokens that the receiver lacks, [cached_tokens, tokens) of ``grant``.
+
+    Return None if no page remains.
+    """
     first = max(span.first_token, grant.cached_tokens)
     end = min(span.first_token + span.tokens, grant.tokens)
     if end <= first or not span.layers:
@@ -171,7 +189,10 @@ def clip_span(span: PagesReady, grant: Grant) -> PagesReady | None:
 
 
 def _append(waiting: deque[PagesReady], span: PagesReady) -> None:
-    """Queue ``span``, as part of the last one if it has the next layers. A sidecar that falls behind then sends fewer frames."""
+    """Queue a range of pages, merging it into the last queued range if it has the next layers of the same tokens.
+
+    A sidecar that falls behind the worker then sends fewer frames.
+    """
     last = waiting[-1] if waiting else None
     if last and (last.first_layer + last.layers, last.first_token, last.tokens) == (
         span.first_layer,

@@ -40,7 +40,10 @@ _HELLO_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
 
 AttachedDoorbell = Callable[[], tuple[int, tuple[int, int]] | None]
-"""Returns the session number and its doorbell's descriptors, or None if no worker is attached."""
+"""A callback that returns the attached worker's session number and doorbell file descriptors, or None without a worker.
+
+The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written.
+"""
 
 
 class SocketDir:
@@ -48,10 +51,10 @@ class SocketDir:
 
     Attributes:
         control: The gRPC socket for the worker.
-        memory: The socket that passes the arena to the worker.
+        memory: The socket that passes the pool's shared memory (the arena) to the worker.
         device: The socket on which the worker passes device memory for GPUDirect.
         data: The data-plane socket for peers on this host.
-        offers: The socket on which a rank opens its hand-off channel.
+        offers: The socket on which an engine rank connects to exchange hand-off control messages with the sidecar.
         engine: The socket on which an engine rank serves hand-off requests. The engine creates and removes it.
     """
 
@@ -159,7 +162,11 @@ class _Listener:
 
 
 class MemorySocket(_Listener):
-    """Serves memory.sock, which passes the arena and doorbell descriptors to processes of the sidecar's own user and of root."""
+    """Serves memory.sock, which passes a worker the file descriptors of the pool's shared memory and of its doorbell.
+
+    The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written. Only processes of the
+    sidecar's own user and of root are served.
+    """
 
     def __init__(self, path: Path, arena: Arena) -> None:
         super().__init__(path, socket.SOCK_STREAM)
@@ -202,14 +209,18 @@ class DeviceSocket(_Listener):
 
 
 class OfferSocket(_Listener):
-    """Serves offers.sock, on which a pool's worker opens its hand-off channel."""
+    """Serves offers.sock, to which an engine rank connects to exchange hand-off control messages with the sidecar."""
 
     def __init__(self, path: Path, pool: BasePool) -> None:
         super().__init__(path, socket.SOCK_STREAM)
         self._pool = pool
 
     async def run(self, serve: Callable[[BasePool, socket.socket, Marks, int], None]) -> None:
-        """Accept connections until cancelled. ``serve`` takes ownership of each socket and of the rank's revocation marks."""
+        """Accept connections from engine ranks until cancelled.
+
+        ``serve`` takes ownership of each socket, and of the shared memory in which the rank marks the KV that it no longer
+        offers.
+        """
         await self._accept_all(partial(self._greet, serve))
 
     async def _greet(self, serve: Callable[[BasePool, socket.socket, Marks, int], None], client: socket.socket) -> None:
