@@ -40,15 +40,16 @@ class OpenSweep:
         self._has_values = blocks.store.fingerprint.model.startswith(VALUES_MODEL)
 
     async def run(self) -> Tally:
-        """Remove erased blocks from the files of the current block format, and then from those of inactive formats.
+        """Remove erased blocks from the disk files of the current model and layout, and then from those of all others.
 
-        The result counts the erased blocks of the inactive formats only.
+        The result counts the erased blocks of the other files only, because the current ones are counted as they leave the index.
         """
         active = Tally()
         if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
-        # Pause writes, because they take their disk space from the inactive formats that are being swept.
+        # Pause new disk writes, because they gain space by shrinking the files of other models and layouts, which are being
+        # swept.
         async with self._blocks.pause_writes():
             sweep = partial(sweep_formats, self._drives, self._files.paths, self._cutoffs, is_whole=self._is_whole)
             tally = await self._run_on_thread(sweep)
@@ -75,7 +76,10 @@ class OpenSweep:
         return slots[is_dead], turns[is_dead]
 
     async def _zero_free_slots(self) -> None:
-        """Zero every free slot, since nothing records whose block it held. A slot that is taken meanwhile is overwritten."""
+        """Zero every free disk slot, because nothing records whether it held an erased block.
+
+        A slot that is reused meanwhile is skipped, because the new block overwrites it.
+        """
         blocks = self._blocks
         table = blocks.index.slots
         step = count_zeroed_at_once(self._files.slot_bytes)

@@ -17,7 +17,7 @@ class DiskFloors:
     """Applies the sidecar's erase floors (the times before which data is dead) to one pool's disk records. Event loop only.
 
     Attributes:
-        stamp: Returns a new reading of the fleet's clock.
+        stamp: Returns a new timestamp from the clock that all sidecars keep in step.
     """
 
     def __init__(self, node: DiskOwner, store: Store, eraser: Eraser) -> None:
@@ -26,7 +26,9 @@ class DiskFloors:
         self._store = store
         self._eraser = eraser
         self._floors = node.order.floors
-        self._last_head: dict[BlockKey, BlockKey] = {}  # Maps the block that was checked last to the first block of its value.
+        # Maps the block that was checked last to the first block of its chain, so that checking the next block need not walk the
+        # whole chain again.
+        self._last_head: dict[BlockKey, BlockKey] = {}
 
     def __bool__(self) -> bool:
         return bool(self._floors)
@@ -52,9 +54,10 @@ class DiskFloors:
         return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
 
     def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
-        """Return the timestamp for the disk record of a live value's first block, or 0 for any other block.
+        """Return the timestamp for a block's disk record if the block starts a client's value, and otherwise 0.
 
-        It is the time of the put, so that an erase or delete that arrives after the disk write still applies to the record.
+        It is the time of the put and not of the disk write, so that an erase or delete between the two, even if it arrives late,
+        still applies to the record.
         """
         version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
         if version is None or not version.stamp:
@@ -69,13 +72,19 @@ class DiskFloors:
         self._eraser.repeat()
 
     def discard_unnamed(self, records: Sequence[Record]) -> None:
-        """Evict the erased blocks in memory whose tenant is known only from their disk records, such as restored pins."""
+        """Evict from memory the blocks of these erased disk ``records`` that have no namespace in memory.
+
+        The erase of a tenant cannot find them there. An example is a pinned prefix that was restored from disk after a restart.
+        """
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:
             self._node.discard(keys)
 
     def _find_head(self, key: BlockKey) -> BlockKey:
-        """Return the key of the first block of the value that ``key`` belongs to. Only that block shows if the value is dead."""
+        """Return the key of the first block of the client's value that includes the block ``key``.
+
+        Only the first block has the timestamp that shows whether the value was replaced, deleted or erased.
+        """
         head = key
         for _ in range(self._store.layout.blocks):
             head = self._last_head.get(head, head)

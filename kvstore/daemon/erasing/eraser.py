@@ -32,7 +32,8 @@ class Eraser:
         describe_obstacle: Returns why a sweep that is running cannot end, or "".
 
     Attributes:
-        left: The blocks that the last sweep has left, by weights and by whether they name a tenant. The tier sets it.
+        left: The number of blocks that remained in the tier after the last sweep, by the digest of their model and by whether
+            their tenant is recorded. The tier sets it, so that reports can count the blocks whose owner is unknown.
     """
 
     def __init__(
@@ -45,7 +46,8 @@ class Eraser:
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: Counter[Scope] = Counter()
-        # The erases that this tier has completed. A new erase of the same scope counts its blocks from zero again.
+        # The erases that this tier has completed. If the same tenant or model is erased again, its count of erased blocks
+        # restarts from zero.
         self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._wakeup = asyncio.Event()
@@ -117,7 +119,9 @@ class Eraser:
 
 
 async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
-    """Wait until ``tier`` of every pool has applied the erases in ``floors``, reports a problem, or has later erases instead.
+    """Wait until ``tier`` of every pool has applied the erases in ``floors`` or reports a problem.
+
+    An erase that a later one of the same scope has superseded is not awaited.
 
     Returns whether no pool has reported a problem.
     """

@@ -19,8 +19,8 @@ from kvferry.types import BlockId
 
 _ARENA_REGION = 0
 _PAUSE_SECONDS = 0.001  # The pause after zeroing each BATCH_BYTES, which leaves the event loop about half of its time.
-# Zeroing starts later and runs slower after remove_all. No caller waits for it, and the following puts overwrite many of the
-# blocks anyway.
+# After a client's remove_all, zeroing starts later and runs slower than after an operator's erase. No caller waits for it, and
+# the following puts overwrite many of the blocks anyway.
 _UNHURRIED_START_SECONDS = 5.0
 _UNHURRIED_PAUSE_SECONDS = 0.025
 _POLL_SECONDS = 0.1
@@ -28,7 +28,7 @@ _PATIENCE_SECONDS = 30.0
 
 
 class FreeMemory:
-    """Zeroes blocks on the event loop, where nothing can allocate them meanwhile.
+    """Zeroes a pool's free blocks after an erase. It runs on the event loop, so nothing can allocate a block meanwhile.
 
     It starts once the memory and disk tiers report that they have evicted the erased blocks.
     """
@@ -52,12 +52,14 @@ class FreeMemory:
             self._waiting_since = node.clock.now()
             await wait_for_tier(node.order, "memory", cutoffs)
             self._waiting_since = None
-            # Wait for the disk tier too, because it evicts the blocks in memory whose tenant only its records name.
+            # Wait for the disk tier too. Some blocks in memory have their tenant recorded only on disk, so the disk tier evicts
+            # those.
             await wait_for_tier(node.order, "disk", cutoffs)
             await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:
                 return
-        # The pool is between two block formats. Fail and retry, because the next format inherits the arena's erased bytes.
+        # The pool is switching to another model or layout. Raise so that zeroing is retried, because the erased bytes stay in the
+        # pool's memory across the switch.
         if store is None and node.last_worker is not None and not node.is_engine_managed:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 

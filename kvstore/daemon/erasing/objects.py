@@ -1,7 +1,8 @@
 """Exchanges erase records (floors) with a ledger object in the bucket, and deletes the objects that they cover.
 
-Finding a tenant's objects takes a request for each object, so the sidecars leave it to one of them, which the ledger names.
-That only saves requests: two that sweep at once do no harm, and one that stops renewing its claim is replaced.
+Finding a tenant's objects takes a request for each object, so the sidecars leave it to one of them, which claims the job by
+writing its name into the ledger. That only saves requests: two that sweep at once do no harm, and one that stops renewing its
+claim is replaced.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ _SYNC_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
 _START_SECONDS = 2.0
 _CURRENT_SECONDS = 60.0
-_SETTLE_SECONDS = 0.3  # If several sidecars claim the job of sweeping the bucket within this time, the last claim stands.
+# A sidecar that has claimed the job of deleting the bucket's erased objects waits this long and checks again. If several claim it
+# at once, only the last writer goes on.
+_SETTLE_SECONDS = 0.3
 _CLAIM_SECONDS = 15.0
 # Uploads are remembered for this long, which is longer than a sidecar can go on uploading without learning of an erase.
 _RECENT_SECONDS = 2 * _CURRENT_SECONDS
@@ -102,7 +105,10 @@ class BucketFloors:
 
     @contextlib.contextmanager
     def uploading(self, name: str, origin: Origin) -> Iterator[None]:
-        """Remember an upload for later erases, because another sidecar may sweep the bucket before the object arrives."""
+        """Remember an upload, so that this sidecar can delete the object if it later learns of an erase that covers it.
+
+        The sidecar that scans the bucket for erased objects may finish before this object arrives.
+        """
         upload = _Upload(name, origin, self._now())
         while self._uploads and self._uploads[0].started_at < upload.started_at - _RECENT_SECONDS:
             self._uploads.popleft()
@@ -124,9 +130,9 @@ class BucketFloors:
         return ledger
 
     async def _sync(self) -> bool:
-        """Merge the local erases with the bucket's ledger, and take, renew or release the claim to sweep the bucket.
+        """Merge this sidecar's erases with the list in the bucket, and return whether it should delete the erased objects.
 
-        Return whether this sidecar has the claim.
+        The list names one sidecar for that job. This call also takes, renews or drops this sidecar's claim to it.
         """
         async with self._syncing:
             found = await self._read()
@@ -174,7 +180,8 @@ class BucketFloors:
                     self._note_swept(pending)
         except KvferryError:
             self._is_sweeping = False
-            # Release the claim to sweep, because another sidecar may have the permission or the route that this one lacks.
+            # Drop this sidecar's claim to delete the erased objects, because another sidecar may have the permission or the
+            # network route that this one lacks.
             await self._sync()
             raise
         self._is_sweeping = False
@@ -192,7 +199,8 @@ class BucketFloors:
         await sweep.sweep_names(list({upload.name: None for upload in dead}))
 
     async def _measure_clock_lead(self) -> int | None:
-        # The ledger object has just been written, so its modification time is a reading of the object store's clock.
+        # This sidecar has just written the bucket's list of erases, so that object's modification time shows the object store's
+        # current time.
         found = await self.bucket.inspect(LEDGER_NAME)
         return None if found is None else self.order.clock.stamp() - int(found.modified_at * SECOND)
 
