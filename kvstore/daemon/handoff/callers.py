@@ -32,7 +32,10 @@ _MAX_CALLERS = 1024
 
 
 class Callers:
-    """Accepts connections that name ``target``, and passes their requests to ``submit``. Event loop only."""
+    """Accepts the connections on which other sidecars request KV, and passes each request to ``submit``.
+
+    ``target`` is the service name by which they address this listener on the data port. Event loop only.
+    """
 
     def __init__(self, target: str, submit: Submit) -> None:
         self.target = target
@@ -41,7 +44,7 @@ class Callers:
         self._handshakes: dict[socket.socket, asyncio.Task[None]] = {}
 
     def serve(self, sock: socket.socket, count_refusal: Callable[[Reason | Refusal], None]) -> None:
-        """Take ownership of a connection whose first frame is unread."""
+        """Take ownership of a peer sidecar's new connection and start its handshake. The first frame must still be unread."""
         if len(self._callers) + len(self._handshakes) >= _MAX_CALLERS:
             count_refusal(Reason.OVERLOADED)
             sock.close()
@@ -49,7 +52,8 @@ class Callers:
             self._handshakes[sock] = asyncio.create_task(self._accept(sock, count_refusal))
 
     async def close(self) -> None:
-        for sock in self._handshakes:  # Handshake threads still use these sockets, so they are only shut down here.
+        # Shut the sockets down without closing them, because the handshake threads still use their descriptors.
+        for sock in self._handshakes:
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
         await asyncio.gather(*self._handshakes.values())
@@ -121,10 +125,10 @@ class _Caller:
                     reply(Answer(error=error))
 
     def _reply(self, number: int, cohort: set[int], answer: Answer) -> None:
-        """Send the answer to a call.
+        """Send a peer sidecar the answer to one of its requests for KV.
 
-        The confirmations of a ``cohort``, the calls of one request's ranks, share a TCP segment, because the decode engine waits
-        for all its ranks anyway.
+        ``cohort`` has the unanswered calls that the decode engine's ranks made for the same prompt. Their successful answers are
+        held back to share a TCP segment, because that engine waits for all its ranks anyway.
         """
         if answer.promised is None:
             self._calls.pop(number, None)
@@ -141,6 +145,7 @@ class _Caller:
 def _is_sent_at_once(call: Call) -> bool:
     """Return whether a request asks for all of a rank's KV at once, instead of one of several segments.
 
-    Only then may its answer be delayed, because a later segment could be waiting for this one's staging slots.
+    Only then may its answer be held back for batching. A later segment could be waiting for staging memory that only this answer
+    frees.
     """
     return call.grant is not None and call.request.num_segments <= 1 and not call.request.is_probe

@@ -45,7 +45,8 @@ class DataPort:
             raise explain_listen_failure(listen, "--data-listen", why) from error
         self._socket.setblocking(False)
         self.bound_host, port = self._socket.getsockname()[:2]
-        self.services: dict[str, _Service] = {}  # Connections can also name one of these services instead of a pool.
+        # Handlers by name. A connection's handshake can address one of them, such as the link prober, instead of a pool.
+        self.services: dict[str, _Service] = {}
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
@@ -53,7 +54,7 @@ class DataPort:
             security.warn_if_exposed(self.listen)
 
     async def run(self, list_nodes: Callable[[], Sequence[BasePool]]) -> None:
-        """Accept connections until cancelled. ``list_nodes`` returns the nodes of all pools, the primary first."""
+        """Accept connections until cancelled. ``list_nodes`` returns the sidecar's pools, in order of creation."""
         pending: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as group:
             while True:
@@ -82,7 +83,10 @@ class DataPort:
 
 
 async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mapping[str, _Service]) -> None:
-    """Deliver a connection with its first frame unread. The primary pool rejects and counts those that name no pool."""
+    """Peek at a connection's handshake, and pass the connection to the pool or service that it addresses.
+
+    If there is no such target, the sidecar's first pool gets the connection, rejects it and counts the refusal.
+    """
     with contextlib.ExitStack() as stack:
         stack.enter_context(sock)
         try:
@@ -108,7 +112,8 @@ async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mappi
 def _is_target(node: BasePool, hello: Hello | StartTls) -> bool:
     if isinstance(hello, StartTls) or hello.target:
         return hello.target == node.address.node
-    # Version 0.1 names no target. Between equal tensor-parallel sizes, a hand-off goes to the sender's own rank.
+    # A handshake of version 0.1 names no target pool. Choose the pool with the sender's tensor-parallel rank, which is the
+    # receiver when both engines have the same tensor-parallel size.
     store = node.store_or_none
     return store is not None and store.layout.tp_rank == hello.identity.layout.tp_rank
 

@@ -1,4 +1,4 @@
-"""Waits on the event loop for grants that the receiver's thread completes."""
+"""Lets tasks on the event loop wait for incoming KV transfers, which complete on the receiver's thread."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ T = TypeVar("T")
 class IncomingTransfers:
     """Notifies the tasks and callbacks that wait for transfers into one pool.
 
-    ``get_store`` returns its store, or raises if no worker is attached. ``on_end`` counts the outcome of each awaited grant.
+    ``get_store`` returns the pool's block store, or raises if no worker is attached. ``on_end`` counts the outcome of each
+    awaited transfer.
     """
 
     def __init__(self, get_store: Callable[[], Store], on_end: Callable[[KvferryError | None], None] = lambda _: None) -> None:
@@ -32,29 +33,39 @@ class IncomingTransfers:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a grant is awaited or watched."""
+        """Whether any task or callback is waiting for an incoming transfer."""
         return bool(self._waiters or self._watchers)
 
     def watch(self, grant: GrantId, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when ``grant`` completes or fails, and when a failed grant's blocks are freed. Thread-safe.
+        """Call ``callback`` when the incoming transfer ``grant`` ends and, if it failed, again when its blocks are freed.
 
-        It runs on the thread that made the change, outside the store's lock. Earlier changes are not reported.
+        This method is thread-safe. The callback runs on the thread that made the change, outside the store's lock. Earlier
+        changes are not reported.
         """
         self._watchers[grant] = callback
 
     def unwatch(self, grant: GrantId) -> None:
-        """Stop watching ``grant``. Thread-safe, but a call that another thread has begun may still arrive."""
+        """Remove the callback of the incoming transfer ``grant``.
+
+        Thread-safe, but the callback may still run if another thread is already reporting a change.
+        """
         self._watchers.pop(grant, None)
 
     def notify(self, grant: GrantId) -> None:
-        """Report a change of ``grant`` from any thread. The event loop wakes only if a task waits for that grant."""
+        """Report from any thread that the incoming transfer ``grant`` has changed its state.
+
+        The event loop wakes only if a task waits for that transfer.
+        """
         if grant in self._waiters:
             self._loop.call_soon_threadsafe(self.wake, grant)
         if (callback := self._watchers.get(grant)) is not None:
             callback()
 
     async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
-        """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails. Safe to cancel."""
+        """Wait for an incoming transfer to complete, pass its blocks to the request's owner, and return them.
+
+        Raises the transfer's error if it fails. Safe to cancel.
+        """
         store = self._get_store()
         try:
             blocks = await self._wait_for(grant, lambda: store.adopt(grant, epoch))
@@ -65,7 +76,7 @@ class IncomingTransfers:
         return blocks
 
     async def await_quiescence(self, grant: Grant) -> None:
-        """Wait for a grant to complete. If it fails, raise its error only after no write can reach its blocks."""
+        """Wait for an incoming transfer to complete. If it fails, raise its error only once no write can reach its blocks."""
         try:
             await self.await_grant(grant.grant, grant.epoch)
         except KvferryError:
@@ -75,7 +86,7 @@ class IncomingTransfers:
             raise
 
     async def follow_layers(self, grant: GrantId, epoch: Epoch) -> AsyncIterator[int]:
-        """Yield the number of complete leading layers as it grows. Ends when all are complete or the grant has ended."""
+        """Yield how many leading layers of an incoming transfer have arrived, until all have or the transfer has ended."""
         store = self._get_store()
         known = 0
 
@@ -88,7 +99,7 @@ class IncomingTransfers:
                 yield known
 
     async def _wait_for(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
-        """Call ``poll`` after each change of the grant until it returns a value."""
+        """Call ``poll`` now and after each change of an incoming transfer, and return its first result that is not None."""
         self._loop = asyncio.get_running_loop()
         event = asyncio.Event()
         self._waiters[grant].add(event)
@@ -103,6 +114,6 @@ class IncomingTransfers:
                 del self._waiters[grant]
 
     def wake(self, grant: GrantId) -> None:
-        """Make the waiters of ``grant`` check its state."""
+        """Wake the tasks that wait for the incoming transfer ``grant``, so that they check its state again."""
         for event in self._waiters.get(grant, ()):
             event.set()

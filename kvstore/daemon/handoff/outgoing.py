@@ -1,7 +1,7 @@
 """Runs a pool's outgoing transfers and records their outcomes.
 
-Source blocks are never freed while the peer may still read them. Blocks released early stay in quarantine until the transfer has
-quiesced.
+Source blocks are never freed while the peer may still read them. If their owner releases them early, they are kept from reuse
+(quarantined) until no read is in flight.
 """
 
 from __future__ import annotations
@@ -39,14 +39,15 @@ _MAX_RECORDS = 100
 # every completion.
 _MAX_PER_PEER = 2048
 _MAX_IN_FLIGHT = 4096
-# Threads that wait for space in the send queues of a store's transfers.
+# The number of threads that submit cached blocks to peers. Each blocks while its transfer's send queue is full.
 _THREADS = 32
-# Upper bound on the delay that a lost wake-up can cause.
+# A thread that waits for space in a send queue checks again after this long, in case it has missed its wake-up.
 _ROOM_SECONDS = 1.0
 
 SendObserver = Callable[[TrafficClass, HandoffReport, KvferryError | None], None]
 
-# Every pool runs its deferred work at multiples of this interval, so that all ranks of a request share one wake-up.
+# Logs and metrics of transfers are written at multiples of this interval, so that all ranks of a request share one wake-up of the
+# event loop.
 _DEFERRED_SECONDS = 0.1
 
 
@@ -74,7 +75,7 @@ class Deferred:
 
 
 def log_handoff(first: HandoffReport, error: KvferryError | None, *others: HandoffReport) -> None:
-    """Log transfers that ran in parallel, under the name and target of the ``first``."""
+    """Write one log line for transfers that ran in parallel, with the request ID and target of the report ``first``."""
     nbytes = first.bytes
     seconds = first.transfer_seconds
     tail = first.tail_seconds
@@ -99,7 +100,11 @@ def log_handoff(first: HandoffReport, error: KvferryError | None, *others: Hando
 
 @dataclass(slots=True, eq=False)
 class _Transfer:
-    """A transfer in flight. ``opening`` resolves to its hand-off, and ``abort_task`` is the task that aborts it."""
+    """An outgoing transfer in flight.
+
+    ``opening`` resolves to the transfer engine's handle once the peer is connected, and ``abort_task`` is set once an abort has
+    begun.
+    """
 
     owner: OwnerId
     generation: PoolGeneration
@@ -136,17 +141,19 @@ class OutgoingTransfers:
     async def carry(
         self, life: PoolGeneration, bells: DoorbellReader, opening: PushOpen, timeout: float, device_engine: Engine | None = None
     ) -> HandoffReport:
-        """Send pages as the doorbell reports them, until all are acknowledged. Cancellation aborts the hand-off.
+        """Send KV pages as the worker reports them written, until the peer has acknowledged all.
+
+        Cancellation aborts the hand-off.
 
         Raises:
-            ProtocolError: The request or a doorbell record is invalid.
+            ProtocolError: The request or one of the worker's reports is invalid.
             KvferryError: The transfer failed.
         """
 
         async def feed(handoff: Handoff) -> None:
             bells.feed(opening.push, handoff)
 
-        # The push is registered first, because its doorbell records may already have arrived.
+        # Create the transfer's page queue first, because the worker may already have reported written pages for it.
         bells.expect(opening.push, opening.ticket.grant)
         try:
             ticket = opening.ticket
@@ -169,7 +176,9 @@ class OutgoingTransfers:
         traffic: TrafficClass,
         written: asyncio.Queue[int] | None = None,
     ) -> HandoffReport:
-        """Send cached blocks. Errors and cancellation are as for :meth:`carry`.
+        """Send the cached blocks that ``owner`` holds to a peer. Cancellation aborts the transfer.
+
+        Raises ProtocolError if the request is invalid, and KvferryError if the transfer fails.
 
         If the blocks are still being restored, ``written`` delivers the number of tokens that are ready.
         """
@@ -187,7 +196,10 @@ class OutgoingTransfers:
         return await self._run(self._start(life, owner, ticket, timeout, traffic), feed)
 
     def release(self, owner: OwnerId, life: PoolGeneration) -> None:
-        """Release the owner's blocks. If a transfer is reading them, abort it and quarantine them until it has quiesced."""
+        """Release the blocks that ``owner`` holds.
+
+        If a transfer is reading them, abort it and keep them from reuse until no read is in flight.
+        """
         transfer = self._live.get(owner)
         if transfer is None:
             life.store.release(owner)
@@ -197,7 +209,7 @@ class OutgoingTransfers:
         _ = self._abort(transfer, why)
 
     def worker_left(self, error: KvferryError) -> None:
-        """Abort all transfers, and quarantine their blocks until they have quiesced."""
+        """Abort the transfers of a worker that has detached, and keep their blocks from reuse until no read is in flight."""
         for transfer in list(self._live.values()):
             transfer.generation.store.quarantine(transfer.owner, error)
             _ = self._abort(transfer, error)
@@ -211,12 +223,12 @@ class OutgoingTransfers:
         return self._live.keys()
 
     async def quiet(self) -> None:
-        """Wait for all aborted transfers to quiesce."""
+        """Wait until no aborted transfer can read its source blocks any more."""
         ending = [transfer.abort_task for transfer in self._live.values() if transfer.abort_task is not None]
         await asyncio.gather(*ending, return_exceptions=True)
 
     def placed(self, holding: Holding) -> Holding:
-        """Add the grant and peer of an outgoing transfer to the status record of the blocks that it reads, if there is one."""
+        """Return ``holding``, the status of one owner's blocks, with the peer and grant ID of any transfer that reads them."""
         transfer = self._live.get(holding.owner)
         if transfer is None:
             return holding
@@ -289,7 +301,8 @@ class OutgoingTransfers:
         peer = ticket.target.incarnation
 
         def begin() -> Handoff:
-            left = deadline - self.clock.now()  # Waiting for a thread may have used some of the timeout.
+            # Recompute the timeout, because waiting for a free thread may have used some of it.
+            left = deadline - self.clock.now()
             return engine.open(ticket, blocks, left, traffic, namespace)
 
         def try_begin() -> Handoff | None:
@@ -298,8 +311,8 @@ class OutgoingTransfers:
         async def connect() -> Handoff:
             async with self._connect_locks.setdefault(ticket.target, asyncio.Lock()):
                 if traffic is not TrafficClass.HANDOFF and self.clock.now() < deadline and not engine.is_linked(ticket.target):
-                    # Store traffic connects with the full connect timeout. Within a read's own short timeout, every attempt could
-                    # fail or settle for a slower path.
+                    # A copy of cached blocks connects first, with the full connect timeout. Within the copy's own short timeout,
+                    # every attempt to connect could fail or settle for a slower transport.
                     await in_setup_thread(peer, lambda: engine.connect(ticket))
                 if (handoff := try_begin()) is not None:
                     return handoff
@@ -350,7 +363,10 @@ class OutgoingTransfers:
         self._close(transfer, handoff.report(), error)
 
     def _close(self, transfer: _Transfer, report: HandoffReport, error: KvferryError | None) -> None:
-        """Release a quiesced transfer's quarantine and record its outcome. Repeated calls do nothing."""
+        """Record the outcome of a transfer that has stopped reading, and free any blocks that were kept only for it.
+
+        Repeated calls do nothing.
+        """
         if self._live.get(transfer.owner) is not transfer:
             return
         del self._live[transfer.owner]
@@ -365,7 +381,7 @@ class OutgoingTransfers:
         traffic: TrafficClass = TrafficClass.HANDOFF,
         write_log: Callable[[HandoffReport, KvferryError | None], None] = log_handoff,
     ) -> None:
-        """Add a finished transfer to the history, the metrics, the current span and the log."""
+        """Add a finished transfer to the history, the metrics, the current trace span and the log."""
         outcome = HandoffOutcome.COMPLETE if error is None else HandoffOutcome.FAILED
         self._ended.append((HandoffRecord(report=report, outcome=outcome, error=error, age_seconds=0.0), self.clock.now()))
         self.sent(report.request, namespace, report.bytes)
@@ -377,12 +393,15 @@ class OutgoingTransfers:
 
 
 def without_checksums(ticket: Ticket) -> Ticket:
-    """Return the ticket for a send from device memory, whose links declare in the handshake that they have no checksums."""
+    """Return a copy of the receiver's ``ticket`` that asks for no checksums, for a send from GPU memory.
+
+    Links from GPU memory declare in their handshake that they compute none.
+    """
     return replace(ticket, grant=replace(ticket.grant, checksum_every=0))
 
 
 def _submit(handoff: Handoff, span: PagesReady, is_last: bool) -> None:
-    """Submit a span, blocking while the send queue is full. Raises the hand-off's error if it fails."""
+    """Submit a range of pages, blocking while the send queue is full. Raises the hand-off's error if it fails."""
     while not handoff.ready(span):
         handoff.wait_for_room(_ROOM_SECONDS)
     if is_last:

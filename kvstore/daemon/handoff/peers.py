@@ -1,4 +1,7 @@
-"""Sends the ranks' requests to other sidecars: over one channel per peer, or by RPC to a peer that has none."""
+"""Sends the local ranks' requests for KV to other sidecars.
+
+Each peer gets one persistent control connection, its *channel*. If that cannot be opened, the requests go by gRPC.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ __all__ = ["Peers"]
 log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
-# A peer without a channel is asked for one again after this long, because it may have been upgraded. RPCs go on meanwhile.
+# If a peer accepts no persistent connection for hand-off requests, try again after this long, because it may have been upgraded.
+# Requests go by gRPC meanwhile.
 _RELEASED_SECONDS = 60.0
 _IDLE_SECONDS = 600.0
 # How long a rank's first request waits for those of the engine's other ranks, so that one write carries them all.
@@ -46,16 +50,21 @@ class _Peer:
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
-        # The cancel functions of the hand-off requests that were sent by RPC because the peer has no channel.
+        # The cancel functions of the requests for KV that went by gRPC, because no persistent connection to the peer could be
+        # opened.
         self.relayed: dict[int, Callable[[], None]] = {}
         self.is_released = False
-        # This is set to retry the channel at once, because no RPC can carry a request for a direct path.
+        # Setting this retries the persistent connection to the peer at once. A request for a GPU-to-GPU transfer needs it,
+        # because the gRPC fallback cannot carry one.
         self.needs_channel = asyncio.Event()
         self.used_at = -math.inf
 
 
 class Peers:
-    """The hand-off channels to other sidecars. Requests are queued until :meth:`flush_with`. Event loop only."""
+    """Sends requests for KV to other sidecars, over one persistent connection (channel) for each.
+
+    Requests are queued, and :meth:`flush_with` sends them in batches. Event loop only.
+    """
 
     def __init__(self, channels: Channels) -> None:
         self._channels = channels
@@ -72,7 +81,7 @@ class Peers:
         return await rpc.call(self._channels.to(address), method, request, seconds, f"engine at {address}")
 
     def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        """Queue a request, and return the thread-safe function that cancels it."""
+        """Queue a request for KV to the sidecar at ``address``, and return a thread-safe function that cancels it."""
         peer = self._find_or_connect(address)
         if peer.is_released:
             peer.used_at = self._loop.time()
@@ -86,13 +95,14 @@ class Peers:
         return partial(self._loop.call_soon_threadsafe, self._cancel, peer, number)
 
     def keep_channel(self, address: str) -> None:
-        """Open the channel to a peer ahead of use, or restart its idle timeout."""
+        """Open the connection for hand-off requests to a peer ahead of use, or restart its idle timeout if it is open."""
         self._find_or_connect(address).used_at = self._loop.time()
 
     def flush_with(self, cohorts: Collection[Hashable], size: int) -> None:
         """Send the queued requests, or wait briefly so that one write carries those of all ``size`` ranks of the engine.
 
-        ``cohorts`` identifies the hand-offs for which a rank has just queued requests. None among them means not to wait.
+        ``cohorts`` identifies the hand-offs for which a rank has just queued requests. If it contains ``None``, the requests are
+        sent at once.
         """
         is_due = size <= 1 or None in cohorts
         if not is_due:
@@ -147,7 +157,8 @@ class Peers:
                 if message.promised is None:
                     del peer.calls[message.id]
                 elif not (request.path is DevicePath.NIXL if message.loan else request.action is Action.WATCH):
-                    # The decode rank would mistake an unexpected progress answer for the arrival of its KV.
+                    # Reject a progress report for a request that expects only a final answer. The decode rank would mistake it
+                    # for the arrival of its KV.
                     raise ProtocolError("the peer answered a request with a promise")
                 reply(message)
 
@@ -167,7 +178,10 @@ class Peers:
             self._lose(peer, error if isinstance(error, KvferryError) else repr(error))
 
     async def _connect(self, peer: _Peer) -> bool:
-        """Return whether the peer has a channel. Raises KvferryError if it does not respond."""
+        """Try to open the persistent connection for hand-off requests to a peer, and return whether that worked.
+
+        Raises KvferryError if the peer does not respond to gRPC either.
+        """
         try:
             located = await self.call_rpc(peer.address, api.LOCATE_CHANNEL, Empty(), _CONNECT_SECONDS)
         except ProtocolError:
@@ -214,7 +228,7 @@ class Peers:
 
 
 def _open_socket(located: str) -> tuple[socket.socket, Cipher | None]:
-    """Connect to TARGET@HOST:PORT, and check that it is the sidecar that named it. This blocks."""
+    """Connect to ``located``, a peer's TARGET@HOST:PORT, and check that the intended sidecar answers there. This blocks."""
     target, _, address = located.partition("@")
 
     def require(is_target: bool) -> None:

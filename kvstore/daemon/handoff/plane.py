@@ -1,4 +1,4 @@
-"""Connects one rank's hand-off state machines to its pool: opens grants and starts transfers, on any thread."""
+"""Lets one rank's hand-off state machines start incoming and outgoing transfers on the rank's pool, from any thread."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _FULL_QUEUE_SECONDS = 0.002
 
 
 class HandoffLog:
-    """Merges the successful transfers of a request's ranks into one log line per path. Event loop only."""
+    """Merges the successful transfers of a request's ranks into one log line per transport. Event loop only."""
 
     def __init__(self) -> None:
         self.deferred = Deferred()
@@ -51,7 +51,10 @@ class HandoffLog:
 
 
 class PoolPlane:
-    """Opens grants and starts transfers for the rank that is attached to ``pool``. ``call`` sends a request to a peer."""
+    """Starts incoming and outgoing KV transfers for the rank that is attached to ``pool``.
+
+    ``call`` sends a request for KV to a peer sidecar.
+    """
 
     def __init__(
         self, pool: BasePool, call: Callable[[str, Request, Ticket | None, Reply], Callable[[], object]], log: HandoffLog
@@ -118,7 +121,7 @@ class PoolPlane:
 
         on_open(Ticket(grant, target.address, target.endpoint, store.layout, store.fingerprint))
         pool.incoming.watch(grant.grant, settle)
-        # Check the grant once now, because another thread may have ended it before the callback was registered.
+        # Check the incoming transfer once now, because another thread may have ended it before the callback was registered.
         settle(has_progressed=False)
         return lambda: store.revoke(grant.grant, grant.epoch, CancelledByCallerError("its load failed or was aborted"))
 
@@ -169,11 +172,13 @@ def _explain(error: Exception) -> KvferryError:
 class _Push:
     """An outgoing transfer of a rank.
 
-    ``handoff`` is None until the link is up. All methods except :meth:`end` run under the lock of the rank's exchange.
+    ``handoff`` is None until the link is up. All methods except :meth:`end` run under the lock of the rank's hand-off state
+    machines.
     """
 
     handoff: Handoff | None = None
-    send: BlockSend | None = None  # The transfer's handle if it takes the single-frame fast path. ``handoff`` then stays None.
+    # The transfer's handle if all its blocks are sent at once, in a single frame. Such a transfer needs no ``handoff`` object.
+    send: BlockSend | None = None
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None
 

@@ -24,13 +24,15 @@ from kvferry.types import decode_owner
 
 __all__ = ["RankChannel"]
 
-_MAX_TEXT = 300  # Texts are cut to this many characters, so that a status with many held loads fits into one message.
+# The cause and peer of each failed KV load that still holds GPU blocks are cut to this many characters, so that a status response
+# with many such loads fits into one message.
+_MAX_TEXT = 300
 
 
 class RankChannel:
-    """Serves the rank ``info`` on ``sock`` until it or its session ends.
+    """Serves one engine rank's hand-off messages on ``sock``, until the socket closes or the rank detaches.
 
-    ``count_siblings`` returns how many ranks of its engine have a channel.
+    ``info`` describes the rank. ``count_siblings`` returns how many ranks of the same engine have such a connection.
     """
 
     def __init__(
@@ -66,7 +68,8 @@ class RankChannel:
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         while not (request.early or self.exchange.offers.has_offer(request.name)) and self._channel.read():
-            # Read the rank's pending messages first. It posted its offer before the prefill responded, but that may be unread.
+            # Read the rank's pending messages first. The rank announced this prompt's KV before the prefill responded, but that
+            # message may still be in the socket.
             pass
         return self.exchange.submit(request, ticket, reply)
 
