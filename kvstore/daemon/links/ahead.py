@@ -1,7 +1,7 @@
 """Connects to the sidecars in the directory before the first hand-off needs them.
 
-A prefill rank opens links to the decode ranks that it would send to, and a decode sidecar opens its channel to each prefill
-sidecar. Nothing depends on this: a hand-off to any other peer connects by itself.
+A prefill rank opens links to the decode ranks that it would send to, and a decode sidecar opens its connection for hand-off
+requests to each prefill sidecar. Nothing depends on this: a hand-off to any other peer connects by itself.
 """
 
 from __future__ import annotations
@@ -40,12 +40,13 @@ _NODES_PER_SECOND = 25
 _FIRST_VISIT_SECONDS = 1.0
 _MAX_VISIT_SECONDS = 120.0
 _MAX_LINKS_PER_RANK = 256
-# A link with two streams or rails has up to this many descriptors. All links opened ahead may take half of the usable ones.
+# A link with two TCP streams or RDMA ports uses up to this many file descriptors. Links that are opened in advance may together
+# take half of the process's usable descriptors.
 _FILES_PER_LINK = 5
 
 
 class LocalRank(NamedTuple):
-    """An attached rank with the senders of its arena and, if it has exported that, of its device memory."""
+    """An attached engine rank, with the transfer engines that send from its host memory and, if exported, its GPU memory."""
 
     pool: RankPool
     engine: Engine
@@ -62,7 +63,7 @@ class _Connector(Protocol):
 
 @dataclass(slots=True)
 class _Sidecar:
-    """When to check the links to a peer next. The schedule restarts when the peer's listed ``nodes`` change."""
+    """When to check the links to a peer next. The schedule restarts when ``nodes``, its pools in the directory, change."""
 
     nodes: frozenset[object]
     visit_at: float = 0.0
@@ -104,7 +105,7 @@ def sends_to(source: RankPool, target: RankPool) -> bool:
         require_compatible(ours, theirs, "")
     except LayoutMismatchError:
         return False
-    # Of several ranks that hold the same heads, the target's rank picks one.
+    # If several prefill ranks hold copies of the same KV heads, only one sends them. The decode rank's number selects which.
     return bool(ours.shard & theirs.shard) and (ours.tp_rank - theirs.tp_rank) % ours.head_copies == 0
 
 
@@ -168,7 +169,10 @@ class _Ahead:
 
 
 def _group_by_sidecar(listing: Iterable[NodeInfo]) -> dict[str, frozenset[object]]:
-    """Group the listed transfer pools, which are those that announce no worker, by their sidecar's control address."""
+    """Group the pools in the directory that may serve an engine rank's hand-offs by their sidecar's control address.
+
+    Such pools have no ``worker`` in their entry, whereas a store pool that is in use has one.
+    """
     found: dict[str, set[object]] = {}
     for node in listing:
         if node.worker is None and not node.draining and not node.control.startswith("unix:"):

@@ -1,8 +1,8 @@
-"""Times writes over one rail into a peer's scratch buffer. This blocks, for a few seconds at most.
+"""Times writes from one RDMA port or TCP source address into a peer's scratch buffer. This blocks, for a few seconds at most.
 
 Five small writes give the round-trip time. The writes then grow until one has 16 MiB or lasts 20 ms, or up to 100 ms if latency
-or CPU waits would distort that, and the median of three such writes is the bandwidth. One is enough if it
-confirms the usual rate.
+or CPU waits would distort that, and the median of three such writes is the bandwidth. One write is enough if it comes close to
+the rate of earlier probes.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class _IgnoringGate:
 class Scratch:
     """The buffer that probes read and write. It has its own endpoint and registrations, so a probe cannot address any pool.
 
-    It serves the data plane as the node ``NODE.probe``. Construction pins memory, so run it off the event loop.
+    Peers address it as ``NODE.probe``, where NODE is the sidecar's name. Construction pins memory, so run it off the event loop.
     """
 
     def __init__(self, address: NodeAddress, endpoint: DataEndpoint, ports: Sequence[Port], refusals: Refusals) -> None:
@@ -106,7 +106,10 @@ class Scratch:
 
 @dataclass(slots=True)
 class Measurement:
-    """The result of :func:`measure`. ``bytes`` counts acknowledged writes, and ``counters`` come from TCP_INFO."""
+    """The latency and bandwidth that one link probe measured, or its error.
+
+    ``bytes`` counts the bytes of acknowledged writes, and ``counters`` come from TCP_INFO.
+    """
 
     peer_rail: str = ""
     local_address: str = ""
@@ -177,7 +180,8 @@ def _time_writes(link: TransportLink, window: int, result: Measurement, meter: S
     origin = np.zeros(1, np.uint64)
 
     def write(nbytes: int) -> float:
-        # Time the write out here. A deadline on the batch would close the connection before its counters are read.
+        # Enforce the write's timeout here. If the transport enforced it, it would close the connection before the probe has read
+        # its TCP counters.
         link.submit(Batch(next(ids), Op.WRITE, origin, origin, np.array([nbytes], np.uint64), Scope(GrantId(window), EPOCH)))
         deadline = time.monotonic() + _WRITE_SECONDS
         while not (done := link.poll(max(0.0, deadline - time.monotonic()))):

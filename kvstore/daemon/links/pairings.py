@@ -1,4 +1,4 @@
-"""Remembers which of a peer's RDMA ports each local port reaches, to tell a dead rail from one that was never wired.
+"""Remembers which of a peer's RDMA ports each local port reaches, to tell a failed link from one that never existed.
 
 Pure (no I/O).
 """
@@ -17,8 +17,9 @@ _MIN_RATES = 2
 _MAX_RATES = 15
 # A port that has been down or missing for this long is taken to have been removed on purpose.
 _REMOVED_SECONDS = 600.0
-# How long to stop probing a rail that seems not to be wired to the peer, after its first, second and later failures. A busy host
-# can fail a probe of a good rail, so the first pauses are short. Each attempt blocks both sidecars' other probes for seconds.
+# How long to stop probing from a local RDMA port that seems not to be wired to the peer, after its first, second and later
+# failures. A busy host can fail a probe of a good port, so the first pauses are short. Each attempt blocks both sidecars' other
+# probes for seconds.
 _UNWIRED_SECONDS = (5.0, 20.0, 300.0)
 
 
@@ -63,17 +64,22 @@ class Pairings:
         known.incarnation = incarnation
 
     def get_peer_port(self, peer: str, port: str) -> str | None:
-        """Return the port that ``port`` last reached, "" if the peer does not name it, or None if it has reached none."""
+        """Return the peer's RDMA port that the local ``port`` last reached.
+
+        The result is "" if the peer did not report that port's name, and None if ``port`` has never reached the peer.
+        """
         pairing = self._get(peer).pairings.get(port)
         return pairing.peer_port if pairing else None
 
     def get_usual_rate(self, peer: str, port: str) -> float:
-        """Return the median rate of a rail's latest probes, or infinity if it has too few."""
+        """Return the median bytes per second of the latest probes from ``port`` to ``peer``, or infinity if there are too few."""
         pairing = self._get(peer).pairings.get(port)
         return median_high(pairing.rates) if pairing and len(pairing.rates) >= _MIN_RATES else math.inf
 
     def list_rails(self, peer: str, ports: Sequence[str], peer_ports: Collection[str] | None, now: float) -> list[str]:
-        """Return the local ports to report on, including those that reached the peer before one of the two ends went down.
+        """Return the local RDMA ports from which to probe a peer.
+
+        They include ports that reached it before either end went down, so that the outage is reported.
 
         ``peer_ports`` is None for a peer that has RDMA ports, but runs a release that does not list them.
         """
@@ -91,9 +97,10 @@ class Pairings:
         return list(dict.fromkeys([*known.pairings, *(port for port in candidates if known.unwired_until.get(port, now) <= now)]))
 
     def select_faults(self, peer: str, failures: Iterable[Probe], now: float) -> list[Probe]:
-        """Given failed probes of rails that have never worked, return the real faults, and stop probing the rest for a while.
+        """Return the real faults among the failed probes from local ports that have never reached ``peer``.
 
-        A rail should work if the peer has a port of the same name that no other rail reaches, or if no rail works at all.
+        A failure is a fault if the peer has a port of the same name that no other local port reaches, or if no port reaches the
+        peer at all. Otherwise the port is probably not wired to the peer, and is not probed for a while.
         """
         known = self._get(peer)
         reached = {each.peer_port for each in known.pairings.values()}

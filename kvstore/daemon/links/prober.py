@@ -55,7 +55,8 @@ __all__ = [
 
 _RPC_SECONDS = 2.0
 _GRANT_SECONDS = 6.0
-# A peer waits this long for its turn. Two probes at once would each measure half of the port.
+# A peer that wants to probe this sidecar waits up to this long for another peer's probe to end. Two probes at once would each
+# measure half of the port's bandwidth.
 _TURN_SECONDS = 1.0
 _MAX_TURNS = 4
 _PAUSE_SECONDS = 0.05
@@ -76,7 +77,8 @@ class _Inbound:
 class Prober:
     """Sends link probes to peers and receives theirs.
 
-    It allocates its scratch buffer on first use, and takes only the sidecar's addresses from the primary pool ``node``.
+    It allocates its scratch buffer on first use, and never touches KV. ``node``, the sidecar's first pool, only supplies the
+    sidecar's addresses and its counters of refused connections.
     """
 
     def __init__(
@@ -106,7 +108,10 @@ class Prober:
         self._outbound_addresses: dict[str, str] = {}
 
     async def probe(self, order: ProbeOrder, channel: grpc.aio.Channel) -> AsyncIterator[Probe]:
-        """Yield a probe for each rail of the path that hand-offs would take. Raises KvferryError if the peer grants none."""
+        """Probe a peer over the transport that hand-offs would use, and yield a result for each local port or address.
+
+        Raises KvferryError if the peer does not accept the probe.
+        """
         scratch = await self._get_scratch()
         grant = await self._request_grant(order, channel)
         is_used = False
@@ -194,7 +199,10 @@ class Prober:
         return scratch
 
     def _serve(self, scratch: Scratch, sock: socket.socket, _: object) -> None:
-        """Serve a probe connection that the data port has accepted. The probe's receiver counts refused messages itself."""
+        """Serve a probe connection that the data port has accepted.
+
+        The last argument, a callback that counts refusals, is unused because the probe's receiver counts them itself.
+        """
         self._inbound_address = sock.getsockname()[0]
         scratch.receiver.serve(sock)
 
@@ -224,7 +232,7 @@ class Prober:
     async def _probe_rail(
         self, scratch: Scratch, peer: str, channel: grpc.aio.Channel, grant: ProbeGrant, route: tuple[Path, str]
     ) -> tuple[Probe, int]:
-        """Probe one rail to a peer, and return the result and the number of bytes sent."""
+        """Probe a peer from one RDMA port or source address, and return the result and the number of bytes sent."""
         path, rail = route
         usual_rate = self.pairings.get_usual_rate(peer, rail)
 

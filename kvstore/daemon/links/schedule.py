@@ -1,4 +1,4 @@
-"""Merges the probe orders of all routers, so that more routers do not cause more probes. Pure (no I/O)."""
+"""Merges all routers' requests for link probes (orders), so that more routers do not cause more probes. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -12,28 +12,30 @@ from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 __all__ = ["ProbeSchedule"]
 
 _MAX_HISTORY = 1024
-# A probe order that is still not carried out this long after its lease has ended is dropped.
+# A router's request for a probe is dropped if the probe has still not run this long after the request expired.
 _GRACE_SECONDS = 60.0
-# The average interval between probes that slow or failed transfers may trigger. A rail that has failed or nearly stopped can be
+# The average interval between probes that slow or failed transfers may trigger. A port that has failed or nearly stopped can be
 # probed sooner.
 _TRIGGER_SECONDS = 3.0
 _MAX_BORROWED_SECONDS = 12.0
 SEVERE_RATIO = 0.25
-# A slow transfer triggers no probe of a rail that was probed this recently, as happens while a router investigates it.
+# A slow transfer triggers no probe of a port that was probed this recently, as happens while a router investigates it.
 _FRESH_SECONDS = 1.0
 
 
 class ProbeSchedule:
-    """The routers' standing probe orders for the sidecar ``name``.
+    """Schedules the link probes that routers have requested from the sidecar ``name``.
 
     Each pair of sidecars is probed at its own offset within the interval, which spreads the probes out.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._orders: dict[ProbeOrder, float] = {}  # Maps each probe order to the time at which its lease ends.
+        # Maps each router's request for probes to the time at which it expires unless it is renewed.
+        self._orders: dict[ProbeOrder, float] = {}
         self._probed_at: dict[tuple[str, str], float] = {}
-        # Maps each probe that a slow transfer has triggered to the fraction of its usual rate that the rail reached.
+        # The probes that slow transfers have triggered. Each maps to the port's observed rate divided by its usual rate, so that
+        # the slowest port is probed first.
         self._triggers: dict[ProbeOrder, float] = {}
         self._next_trigger_at = -math.inf
 
@@ -50,7 +52,10 @@ class ProbeSchedule:
         return list(dict.fromkeys(order.peer for order in self._orders))
 
     def trigger(self, peer: str, rail: str, ratio: float) -> bool:
-        """Request a probe of a rail that reached ``ratio`` of its usual rate. Return False if no router wants the peer probed."""
+        """Request a probe from the local port ``rail`` to ``peer``, because transfers ran at ``ratio`` of their usual rate.
+
+        Return False if no router wants that peer probed.
+        """
         control = next((order.control for order in reversed(self._orders) if order.peer == peer), None)
         if control is None:
             return False
@@ -59,7 +64,10 @@ class ProbeSchedule:
         return True
 
     def take_next(self, now: float) -> ProbeOrder | None:
-        """Return the next probe to run. Probes of single suspect rails go first, unless a routine one is overdue."""
+        """Return the next probe to run, or None.
+
+        A probe of one suspect port precedes the periodic probes of all ports, unless one of those is overdue.
+        """
         due = self.list_due(now)
         if not self._orders:
             self._triggers.clear()
@@ -75,7 +83,7 @@ class ProbeSchedule:
         return not order.rail and now - self._get_probed_at(order) < 2 * (order.interval_seconds or _MAX_BORROWED_SECONDS)
 
     def list_due(self, now: float) -> list[ProbeOrder]:
-        """Drop finished orders and return those that are due, least recently probed first."""
+        """Drop the routers' expired requests for probes, and return those that are due, least recently probed first."""
         due = [order for order, until in self._orders.items() if now - until < _GRACE_SECONDS and self._is_due(order, now)]
         self._orders = {order: until for order, until in self._orders.items() if until > now or order in due}
         return sorted(due, key=self._get_probed_at)

@@ -1,4 +1,8 @@
-"""LinkService: runs the routers' probe orders, applies their steering, and keeps recent observations for all of them to read."""
+"""Serves LinkService, through which routers monitor this sidecar's network links.
+
+It runs the probes that routers request, keeps KV off the ports that they report as degraded, and keeps recent results for all
+routers to read.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,10 @@ _NETWORK_ERRORS = (PeerUnavailableError, DeadlineExceededError)
 
 
 class LinkService:
-    """Does nothing until a router polls it, and stops when the leases of the last poll expire. Event loop only."""
+    """Probes links and avoids degraded ports at the routers' request. Event loop only.
+
+    It starts when a router polls it, and stops when the requests of the last poll expire.
+    """
 
     def __init__(self, config: DaemonConfig) -> None:
         self.tcp_rails = TcpRails(name_list(config.data_from))
@@ -71,13 +78,19 @@ class LinkService:
         ]
 
     def list_ports(self) -> tuple[Port, ...]:
-        """Return the RDMA ports that transfers prefer. A slower management port would look like a fault."""
+        """Return the RDMA ports to probe, which are those that transfers prefer.
+
+        A slower management port is left out, because its probes would look like a fault.
+        """
         ports = self.memories[0].ports
         tiers = {port: min(rank_route(port, gid, None, ()) for gid in port.gids) for port in ports if port.gids}
         return tuple(port for port, tier in tiers.items() if tier == min(tiers.values()))
 
     def observe(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
-        """Keep a transfer's outcome, unless it is a background copy, which waits for all other traffic."""
+        """Record a transfer's speed or network failure for the routers.
+
+        The speed of a background copy is left out: it yields to all other traffic, and so says nothing about the link.
+        """
         failed = isinstance(error, _NETWORK_ERRORS)
         if failed or not (error or traffic is TrafficClass.BACKGROUND or is_probe(report.request)):
             sent = SentTransfer(report.target.node, report.path.value, report.bytes, report.transfer_seconds, failed)
@@ -86,7 +99,7 @@ class LinkService:
             self._has_work.set()
 
     async def run(self, prober: Prober) -> None:
-        """Probe one rail at a time until cancelled."""
+        """Run the link probes that routers request or slow transfers trigger, one at a time, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self._watch_traffic(prober.pairings))
             await self._run_orders(prober)
@@ -104,7 +117,7 @@ class LinkService:
                 self._traffic = TrafficWatch()
 
     def _sample_traffic(self, pairings: Pairings) -> None:
-        """Have the rails probed whose transfers have failed or slowed down, or whose port has gone down."""
+        """Schedule probes of the RDMA ports that have gone down, or whose transfers have failed or slowed down."""
         now = time.monotonic()
         uses = [memory.adapters.uses for memory in self.memories]
         slow = self._traffic.sample([Totals(each.traffic(), each.failures()) for each in uses], now)
@@ -118,8 +131,8 @@ class LinkService:
         for (peer, rail, _), ratio in slow.items():
             if self._schedule.trigger(peer, rail, ratio):
                 self._has_work.set()
-            # No router has ordered probes of this peer, so report a failed transfer instead. Only a router knows how many
-            # sidecars already probe the peer.
+            # No router has requested probes of this peer, so report a failed transfer and let the routers decide whether to
+            # probe. Only they know how many sidecars already probe the peer.
             elif ratio < SEVERE_RATIO:
                 self._append(self._transfers, SentTransfer(peer, Path.RDMA.value, 0, 0.0, failed=True))
 
@@ -171,7 +184,10 @@ class LinkService:
         entries.append((self._cursor, time.monotonic(), observation))
 
     def _steer(self) -> None:
-        """Steer KV off the rails that routers have asked to avoid. This repeats while a request lasts, to reach new pools too."""
+        """Steer KV off the RDMA ports and TCP source addresses that routers have asked to avoid.
+
+        It is called repeatedly, so that pools that were opened since a router's request also avoid them.
+        """
         self._leases = {rail: until for rail, until in self._leases.items() if until > time.monotonic()}
         before = self._avoided
         self._avoided = set(self._leases)

@@ -22,7 +22,11 @@ _THROTTLED_UNITS = {"throttled_usec": 1e-6, "throttled_time": 1e-9}
 
 
 class Starvation(NamedTuple):
-    """The fractions of an interval lost to a lack of CPU. ``stalled`` is for this process, and ``total`` adds other threads."""
+    """The fractions of an interval that were lost for lack of a CPU.
+
+    ``stalled`` is the time in which this process could not run. ``total`` also includes the time that the host's other threads
+    spent in run queues.
+    """
 
     stalled: float = 0.0
     total: float = 0.0
@@ -39,7 +43,7 @@ class StarvationMeter:
 
     @contextlib.contextmanager
     def watch(self) -> Iterator[Callable[[], Starvation]]:
-        """Measure during the context, and yield the result of :meth:`start_interval`. Contexts may overlap."""
+        """Measure CPU starvation within this context, and yield a function that returns it so far. Contexts may overlap."""
         if not self._num_watchers:
             self._ticker = _Ticker(self._root)
             # If the measuring thread cannot be started, the whole interval counts as CPU starvation.
@@ -53,7 +57,7 @@ class StarvationMeter:
             self._ticker.is_stopped = not self._num_watchers
 
     def start_interval(self) -> Callable[[], Starvation]:
-        """Return a function that gives the starvation since this call. Thread-safe."""
+        """Return a function that gives the fractions of time lost for lack of a CPU since this call. Thread-safe."""
         ticker = self._ticker
         first = ticker.read(time.monotonic())
         throttled_before = {file: _read_throttled_seconds(file) for file in self._cgroup_files}

@@ -1,6 +1,7 @@
-"""Turns the RDMA rails' running totals into recent rates, and finds the rails that deserve a probe. Pure (no I/O).
+"""Turns the RDMA ports' byte totals into recent rates, and finds the slow or failed ports to probe. Pure (no I/O).
 
-The totals come from the queue pairs, so they cover staged hand-offs, peer reads and the direct path alike.
+The totals come from the queue pairs, so they cover hand-offs through host memory, reads of peers' caches and GPUDirect transfers
+alike.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
 
 
 class Totals(NamedTuple):
-    """One pool's running totals of RDMA traffic: bytes sent, seconds with data in flight, and failed rails."""
+    """One pool's running totals of RDMA traffic for each peer and pair of ports.
+
+    ``traffic`` has the bytes sent and the seconds with data in flight, and ``failures`` has the number of failures.
+    """
 
     traffic: Mapping[Route, tuple[int, float]]
     failures: Mapping[Route, int]
@@ -55,10 +59,14 @@ class TrafficWatch:
         self._totals: Sequence[Totals] = ()
         self._sampled_at: float | None = None
         self._samples: deque[tuple[float, dict[Route, _Moved]]] = deque(maxlen=_NUM_REPORTED_SAMPLES)
-        self._rates: dict[Route, deque[float]] = {}  # Each route's recent rates, least recently used route first.
+        # The recent bytes per second for each (peer, local port, peer's port), least recently used first.
+        self._rates: dict[Route, deque[float]] = {}
 
     def sample(self, totals: Sequence[Totals], now: float) -> dict[Route, float]:
-        """Return the fraction of its usual rate for each route that was slow since the last call, or 0 if a rail failed."""
+        """Return each (peer, local port, peer's port) that was slow or has failed since the last call.
+
+        Each maps to its rate divided by its usual rate, or to 0 after a failure.
+        """
         moved: dict[Route, _Moved] = defaultdict(_Moved)
         failed = []
         for before, after in zip(self._totals, totals, strict=False):
@@ -74,7 +82,7 @@ class TrafficWatch:
         return {route: ratio for route, ratio in ratios.items() if ratio < _SLOW_RATIO} | dict.fromkeys(failed, 0.0)
 
     def list_recent(self) -> tuple[RailTraffic, ...]:
-        """Return the rates of the routes that had data in flight for longest during the last few samples."""
+        """Return the recent rates of the busiest pairs of local and peer ports, ranked by their time with data in flight."""
         elapsed = sum(seconds for seconds, _ in self._samples)
         totals: dict[Route, _Moved] = defaultdict(_Moved)
         for _, moved in self._samples:
@@ -89,7 +97,8 @@ class TrafficWatch:
         self._rates[route] = history
         if len(self._rates) > _MAX_ROUTES:
             del self._rates[next(iter(self._rates))]
-        # Round a small sample up to _MIN_BYTES, so that it looks slow only if even that much data should have been faster.
+        # Count a small sample as _MIN_BYTES. Latency dominates its duration, so its real size would make a healthy link look
+        # slow.
         rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds
         # The lower quartile stands for the usual rate, so that a noisy route causes few probes.
         ratio = rate / sorted(history)[len(history) // 4] if len(history) >= _MIN_HISTORY else 1.0
@@ -100,7 +109,7 @@ class TrafficWatch:
 def _subtract(after: Totals, before: Totals) -> Iterator[tuple[Route, int, float]]:
     for route, (nbytes, seconds) in sorted(after.traffic.items() - before.traffic.items()):
         old_bytes, old_seconds = before.traffic.get(route, (0, 0.0))
-        # A total that has fallen belongs to a new arena, whose counters restarted.
+        # Skip a total that has fallen. The counters restart when the pool's memory is replaced.
         if nbytes > old_bytes and seconds > old_seconds:
             yield _to_sidecar(route), nbytes - old_bytes, seconds - old_seconds
 
