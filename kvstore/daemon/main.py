@@ -76,7 +76,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 
 @contextlib.asynccontextmanager
 async def serve(config: DaemonConfig) -> AsyncIterator[CachePool]:
-    """Run a sidecar inside this context, and yield the node of its primary pool."""
+    """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up."""
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
     security.configure(config.mtls_dir, security.PeerRole.SIDECAR)

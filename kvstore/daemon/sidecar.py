@@ -1,10 +1,10 @@
 """The sidecar: one identity, control address, data address and drain for all pools of an engine on this host.
 
-The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or
-an engine's first local rank. OpenRank adds a transfer pool ``rankN`` for each further rank, and a store pool ``storeN`` for the
-ranks from N on. Such a pool is announced as the node ``NODE.POOL`` with the control target ``HOST:PORT#POOL``, and has its
-sockets in the subdirectory ``POOL``. OpenPool adds a store pool alone, or a pool ``weightsN``, which is neither announced nor
-drained.
+The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or an
+engine's first local rank. OpenRank adds a transfer pool ``rankN`` for each further rank, and a store pool ``storeN``, where N is
+the first of the local ranks that share it. Such a pool is announced as the node ``NODE.POOL`` with the control target
+``HOST:PORT#POOL``, and has its sockets in the subdirectory ``POOL``. OpenPool adds a store pool alone, or a pool ``weightsN``,
+which is neither announced nor drained.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ _DEFAULT_ENGINE_PORT = "8000"
 
 @dataclass(frozen=True, slots=True)
 class _Pool:
-    """A pool with its sockets. Each of ``loops`` runs until cancelled."""
+    """A pool with its RPC services and sockets. ``loops`` are its background tasks, each of which runs until cancelled."""
 
     node: BasePool
     services: PoolServices
@@ -95,7 +95,10 @@ class _Pool:
 
 
 class Sidecar:
-    """Serves inside :meth:`running`. Closing ``stack`` afterwards releases all resources. Event loop only."""
+    """Owns a sidecar's pools, listeners and background tasks, which serve within the context :meth:`running`.
+
+    Closing ``stack`` afterwards releases all resources. Event loop only.
+    """
 
     def __init__(self, config: DaemonConfig, stack: AsyncExitStack) -> None:
         self._config = config
@@ -106,9 +109,10 @@ class Sidecar:
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
-        # Groups the store pools that hold one engine's ranks. Engines that share their pools also share a group.
+        # For each engine, the store pools of its ranks, so that one rank's block keys can be mapped to the others'. Engines that
+        # share their pools also share an entry.
         self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)
-        # Maps each rank's store name to the pool that the rank really uses, which may be shared.
+        # Maps ``storeN`` to the name of the pool that local rank N uses, which differs if several ranks share one pool.
         self._shared_stores: dict[str, str] = {}
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
@@ -140,7 +144,7 @@ class Sidecar:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[CachePool]:
-        """Open the primary pool and the listeners, and yield that pool's node. A failing background task ends the sidecar."""
+        """Open the sidecar's first pool and the listeners, and yield that pool. A failing background task ends the sidecar."""
         config = self._config
         async with self._servers:
             # Serve /health first, so that a liveness probe does not kill a sidecar that is allocating a large pool.
@@ -183,7 +187,10 @@ class Sidecar:
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
 
     async def _open_rank(self, request: OpenRank, _: rpc.Call) -> RankPools:
-        """Serve OpenRank. Pools are created on first use and kept, so a restarted engine finds its store."""
+        """Serve the OpenRank RPC, with which an engine rank gets its pools for transfers and for the store.
+
+        Pools are created on first use and kept, so a restarted engine finds its cached blocks.
+        """
         config = self._config
         primary = self._pools[_PRIMARY].node
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
@@ -258,10 +265,10 @@ class Sidecar:
     async def _ensure_store(
         self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
     ) -> _Pool:
-        """Return the store pool that ``num_ranks`` ranks share, with the memory and disks of all. It is created if needed.
+        """Return the store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
 
-        ``rank`` and ``local_rank`` are those of the first rank. With ``is_only``, the pool also takes the existing disk
-        directories of further ranks, because vLLM may not report how many engines there are.
+        ``rank`` and ``local_rank`` are those of the first rank. ``is_only`` says that this is the sidecar's only store pool. It
+        then also takes the existing disk directories of further ranks, because vLLM may not report how many engines there are.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -319,7 +326,8 @@ class Sidecar:
                 finally:
                     memory_socket.arena = memory.arena
 
-            # A disk or object tier holds a view of the arena, so such a pool cannot grow or move.
+            # A disk or object tier keeps a reference to the pool's memory, so a pool with one cannot grow or move to another NUMA
+            # node.
             has_tiers = bool(config.disk_dir or config.object_url)
             can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
             is_ordered = kind is CachePool and not _holds_weights(name)
@@ -375,7 +383,7 @@ class Sidecar:
             raise
 
     async def _serve_pool(self, name: str, pool: _Pool) -> rpc.Handlers:
-        """Serve a pool's Unix socket, make its DaemonService routable, and return that service's handlers."""
+        """Serve a pool's Unix sockets, register its DaemonService handlers under its name, and return those handlers."""
         handlers: rpc.Handlers = [
             *pool.services.build_daemon_handlers(self._drain),
             (api.SYNC_ORDER, self._ordering.exchange.serve),
@@ -410,7 +418,7 @@ class Sidecar:
         return build_pool_list(request, statuses)
 
     def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
-        """Pass a DaemonService call to the pool that its route names."""
+        """Pass a DaemonService call to the pool that the caller has addressed, as in ``HOST:PORT#POOL``."""
         if (handlers := self._handlers.get(call.route) or self._handlers.get(self._shared_stores.get(call.route, "-"))) is None:
             raise PeerUnavailableError(f"{self._config.node} has no pool {call.route!r}", why="its rank has not attached")
         if method not in handlers:
@@ -427,7 +435,10 @@ class Sidecar:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
-        """Announce the rack, and the engine if its rank 0 is attached here and the operator gave its role or URL."""
+        """Add the rack and any RDMA or store error to the directory entry of the sidecar's first pool.
+
+        Also add the engine, if its rank 0 is attached here and the operator has given its role or URL.
+        """
         config = self._config
         rank = self._first_rank
         worker = self._pools[_PRIMARY].node.worker_or_none
@@ -438,7 +449,8 @@ class Sidecar:
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         if rank.rank or not (config.role or config.engine_url):
-            # Another node announces this engine. Mark the pool as an additional one, or routers would wait for its worker.
+            # The sidecar of the engine's first rank announces the engine. For any other rank, set ``sidecar`` to mark this pool
+            # as an auxiliary one, or routers would wait for a worker to attach to it.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
         if url == NO_ENGINE_URL:

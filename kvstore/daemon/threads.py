@@ -28,7 +28,7 @@ def in_own_thread(work: Callable[[], R]) -> asyncio.Future[R]:
 
 
 def in_setup_thread(peer: Hashable, work: Callable[[], R], *, is_urgent: bool = True) -> asyncio.Future[R]:
-    """Run ``work``, which connects to ``peer``, on the process's bounded set-up threads."""
+    """Run ``work``, which connects to ``peer``, on the bounded thread pool that the process uses for opening connections."""
     return asyncio.get_running_loop().run_in_executor(PeerExecutor(peer, is_urgent=is_urgent), work)
 
 
