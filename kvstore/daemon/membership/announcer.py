@@ -27,11 +27,11 @@ _FIRST_RETRY_SECONDS = 0.1
 _WITHDRAW_SECONDS = 0.5
 
 CHECK_SECONDS = 10.0
-"""Interval at which an unchanged inventory is compared with the directory's digest."""
+"""The interval at which a digest of the pool's block keys is compared with the directory's, even if no block has changed."""
 
 _REPORT_SECONDS = 1.0
-# Larger disks are not reported to a sidecar's embedded directory. That directory serves only the sidecar's other pools, and takes
-# more memory per block than the disk index does.
+# Without --directory, a sidecar uses an in-process directory, to which a disk with more slots than this is not reported. That
+# directory serves only the sidecar's other pools, and takes more memory per block than the disk index does.
 _MAX_SLOTS_IN_OWN_DIRECTORY = 1 << 18
 _MAX_BLOCKS_WITHOUT_READER = 1 << 16
 # After the directory loses its data, all sidecars report their blocks at once. Each then pauses for latency**2 /
@@ -43,7 +43,7 @@ _MAX_PAUSE_SECONDS = 10.0
 
 
 class Announcer:
-    """Announces the result of ``describe`` periodically, and immediately when the event ``changed`` is set.
+    """Sends a pool's entry, which ``describe`` returns, to the directory periodically and whenever ``changed`` is set.
 
     An unreachable directory is logged once and retried indefinitely. Serving does not depend on it.
     """
@@ -93,9 +93,10 @@ class Announcer:
 
 
 class Reporter:
-    """Reports a pool's stored blocks to the directory. ``content()`` returns them, or None while the pool has no format yet.
+    """Reports a pool's stored blocks to the directory. ``content()`` returns them, or None until a worker has set the pool up.
 
-    An unreachable directory is logged once and retried indefinitely. A new generation or a digest mismatch causes a full resync.
+    An unreachable directory is logged once and retried indefinitely. All blocks are reported again if the pool changes its model
+    or layout, or if the directory's digest of the pool's keys differs from the local one.
     """
 
     def __init__(self, directory: Directory, address: NodeAddress, content: Callable[[], Store | Tiers | None]) -> None:
@@ -106,7 +107,8 @@ class Reporter:
         self._contents: Contents | None = None
         self._is_failing = False
         self._num_joins = 0
-        # The earliest time for the next inventory report. The pool's journals are still read before then, or they would overflow.
+        # The earliest time for the next report to the directory. The pool's bounded logs of stored and evicted blocks are still
+        # read before then, or they would overflow.
         self._report_at = 0.0
         self._check_at = 0.0
         self._mismatch_at = float("-inf")
@@ -124,12 +126,15 @@ class Reporter:
             return _REPORT_SECONDS
         if contents.has_work:
             contents.step()
-        # Check the block inventory whenever this node had to register again. Only the Redis directory reports that.
+        # If this node had to register again, the directory may have lost its blocks, so check them now. Only the Redis directory
+        # counts such registrations.
         if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:
             self._num_joins = num_joins
             self._check_at = now()
         is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_reported
-        is_behind = contents.has_work  # Changes that arrive during the report wait for the next interval.
+        # Check for a backlog before reporting, so that blocks that are stored or evicted during the report wait for the next
+        # interval.
+        is_behind = contents.has_work
         if is_due and now() >= self._report_at and not contents.is_in_doubt:
             await asyncio.sleep(0)
             pause = await self._report(contents)
@@ -161,7 +166,7 @@ class Reporter:
         return any(node.worker and node.address != self._address for node in await self._directory.nodes())
 
     async def _report(self, contents: Contents) -> float:
-        """Send one report, and return the seconds until another may follow."""
+        """Send the directory one report of stored and evicted blocks, and return the seconds until another may follow."""
         now = asyncio.get_running_loop().time
         report = contents.inventory.report()
         started = now()
@@ -180,8 +185,9 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # If the inventory's digest mismatches on a full resync, or twice in a row, the directory does not list this node yet,
-            # so wait before reporting again. An empty report would not reveal that.
+            # If the directory's digest of this pool's keys is wrong even on a full resync, or twice in a row, the directory does
+            # not list this node yet, so wait before reporting again. A resync that starts with an empty report shows no mismatch,
+            # even if the node is not listed.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

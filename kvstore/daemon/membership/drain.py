@@ -22,7 +22,7 @@ _POLL_SECONDS = 0.25
 
 
 class Drain:
-    """Drains all pools together, and then sets ``drained`` on the primary ``node``. Event loop only.
+    """Drains all pools together, and then sets ``drained`` on ``node``, the sidecar's first pool. Event loop only.
 
     ``count_requests`` returns the number of requests in an engine that allocates its own blocks, which no pool can see.
     """
@@ -39,7 +39,7 @@ class Drain:
         self._requested = asyncio.Event()
 
     def add(self, node: BasePool, migration: Migration | None) -> None:
-        """Include another pool. One that opens during a drain is empty, and only has to reject work."""
+        """Include another pool in future drains. A pool that opens during a drain is empty, so it is only told to reject work."""
         if self._requested.is_set():
             node.lifecycle.drain(self._clock.now())
             return
@@ -84,7 +84,8 @@ class Drain:
     def _count_holders(self) -> int:
         """Return the number of unfinished requests. The engine and the pools see the same ones, so the largest count is used."""
         leases = {migration.lease for migration in self._migrations.values()}
-        # A drain does not wait for the blocks of a failed direct load (a hold with a ``cause``). That hold ends with the engine.
+        # Do not count GPU blocks that a failed GPU-to-GPU load still holds, which are the entries with a ``cause``. They are
+        # freed when the engine exits, so a drain does not wait for them.
         counts = (sum(each.owner not in leases and not each.cause for each in node.status().holdings) for node in self._pools)
         return max(self._num_requests, *counts)
 

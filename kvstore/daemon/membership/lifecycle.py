@@ -27,7 +27,7 @@ class NodeEvent(Enum):
     FINISHED = auto()
     """The drain completed or timed out."""
 
-    DRAIN_ASKED = DRAIN_REQUESTED  # Earlier releases exported the event under this name.
+    DRAIN_ASKED = DRAIN_REQUESTED  # DRAIN_ASKED is the name under which earlier releases exported DRAIN_REQUESTED.
 
 
 _S = NodeState
@@ -58,7 +58,7 @@ class Lifecycle:
 
     @property
     def takes_work(self) -> bool:
-        """Whether the node accepts new workers, grants and replicas."""
+        """Whether the node accepts new workers, incoming transfers and copies of peers' prefixes."""
         return self._state in (NodeState.STARTING, NodeState.READY)
 
     def worker_attached(self) -> None:
