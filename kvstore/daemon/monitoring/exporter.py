@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 _COMPLETE = "complete"
 _MAX_PEERS = 32
 _OTHER_PEERS = "(other)"
-# A disconnected peer keeps its series for long enough that its last increases are scraped.
+# A disconnected peer's Prometheus series are kept for this long, so that their last increases are still scraped.
 _RETENTION_SECONDS = 300.0
 _TCP_EVENTS = (Signal.SENT_PACKETS, Signal.QUEUED_PACKETS, Signal.RETRANSMITS, Signal.ACK_TIMEOUTS, Signal.ECN_MARKED)
 _TCP_TIMES = {"tcp_busy_seconds": Signal.BUSY_MICROSECONDS, "tcp_receiver_limited_seconds": Signal.RECEIVER_LIMITED_MICROSECONDS}
@@ -40,8 +40,8 @@ _TCP_TIMES = {"tcp_busy_seconds": Signal.BUSY_MICROSECONDS, "tcp_receiver_limite
 class Exporter:
     """Counts transfers as they end, and reads everything else from the pools at each scrape. Event loop only.
 
-    It also serves before there is a pool. ``describe_progress`` returns the allocations that are in progress. The sidecar
-    is not ready while ``is_waiting`` returns True.
+    It also serves before there is a pool. ``describe_progress`` returns the progress of unfinished memory allocations, which
+    ``/health`` shows. The sidecar is not ready while ``is_waiting`` returns True.
     """
 
     def __init__(self, describe_progress: Callable[[], list[str]] = list, is_waiting: Callable[[], bool] = lambda: False) -> None:
@@ -60,7 +60,7 @@ class Exporter:
             metrics.counter("path_fallbacks").labels(path.value)
 
     def add_pool(self, node: BasePool) -> None:
-        """Export a pool. The first is the primary pool, whose engine decides readiness."""
+        """Include a pool in the metrics. The sidecar is ready only while the first pool that was added has a worker."""
         self._nodes.append(node)
 
     def add_fabric(self, fabric: FabricMonitor) -> None:
@@ -152,7 +152,7 @@ class Exporter:
 
 
 class FabricMetrics:
-    """Adds fabric samples to the metrics, with a bounded number of peer labels."""
+    """Exports samples of the RDMA, interface and TCP counters as metrics, with a bounded number of peer labels."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics

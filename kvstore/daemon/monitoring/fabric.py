@@ -53,10 +53,13 @@ class Sample:
 
 
 class FabricMonitor:
-    """Keeps two minutes of samples. The ``watch_*`` methods are thread-safe; use the others on the event loop.
+    """Samples the host's network counters, and keeps the last two minutes.
+
+    The ``watch_*`` methods are thread-safe; use the others on the event loop.
 
     Args:
-        host: The address of the data port. Its interface is always watched, and a wildcard stands for all with an address.
+        host: The address of the data port. Its interface is always watched, and 0.0.0.0 or :: selects every interface that has an
+            IP address.
         limiter: The sidecar's rate limiter, if it has one.
         root: The directory that contains /sys.
     """
@@ -93,7 +96,10 @@ class FabricMonitor:
             await asyncio.sleep(_INTERVAL_SECONDS)
 
     async def refresh(self) -> None:
-        """Take one sample in a thread. Calls must not overlap, so do not combine this with :meth:`run`."""
+        """Sample the network counters once, on a thread.
+
+        Calls must not overlap, so do not call this while :meth:`run` samples periodically.
+        """
         sample = await in_own_thread(self._read)
         self._samples.append(sample)
         self.on_sample(sample)
@@ -129,7 +135,7 @@ class FabricMonitor:
         return +total
 
     def diagnose(self, seconds: float, peer: str = "", port: str = "") -> Diagnosis:
-        """Diagnose a network problem from the counter increases that :meth:`get_deltas` returns."""
+        """Diagnose a network problem from the counter increases in the last ``seconds``, optionally for one peer or port."""
         return classify(self.get_deltas(seconds, peer, port))
 
     def _read(self) -> Sample:

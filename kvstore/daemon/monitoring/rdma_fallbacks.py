@@ -33,11 +33,11 @@ class RdmaFallbacks:
         self._port = expected[0] if expected else None
         self._is_expected = bool(expected) or policy.paths[0] is Path.RDMA
         self._clock = clock
-        # The pools whose latest transfer used TCP, with its time and cause, oldest first.
+        # The peers' pools to which the latest transfer fell back to TCP, each with the time and the cause, oldest first.
         self._peers: dict[str, tuple[float, str]] = {}
 
     def observe(self, report: HandoffReport) -> None:
-        """Record a completed transfer."""
+        """Record whether a completed transfer fell back to TCP. One that did not clears the warning about its peer."""
         self._peers.pop(report.target.node, None)
         if self._is_enabled and report.path is Path.TCP:
             self._peers[report.target.node] = self._clock.now(), report.detail
@@ -45,7 +45,7 @@ class RdmaFallbacks:
                 del self._peers[next(iter(self._peers))]
 
     def is_waiting(self, *, has_ports: bool) -> bool:
-        """Return whether RDMA is the only path, and the sidecar has not had a port yet."""
+        """Return whether --path allows only RDMA and no RDMA port has come up yet, in which case the sidecar is not ready."""
         self._is_awaited &= not has_ports
         return self._is_awaited
 
@@ -68,7 +68,8 @@ class RdmaFallbacks:
                 return ""
             detail = self._peers[peer][1].removeprefix("RDMA unavailable: ").rstrip(".")
             return f"{peer} was not reachable over RDMA{detail and ': '}{detail}. {_ADVICE}"
-        if cause:  # Many hosts have an RDMA port without a cable, which matters only once KV crosses the network.
+        # Many hosts have an RDMA port without a cable. Report that only if RDMA was expected, or KV has recently gone over TCP.
+        if cause:
             return f"{cause}. Run `kvferry doctor` for details." if self._is_expected or peer else ""
         if self._port is not None:
             return f"{self._port} is active, but RDMA could not be set up. The sidecar's log and `kvferry doctor` say why."
