@@ -34,10 +34,11 @@ _LIST_SECONDS = 2.0
 _CATCH_UP_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
-# A sidecar that was frozen for longer than this must catch up with its peers. Its directory entry may have expired, and then
-# remove_all does not wait for it.
+# A sidecar that was frozen for longer than this must catch up with its peers. Its directory entry may have expired, in which case
+# a client's remove_all may have finished without reaching it.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
-# In a large fleet, each sidecar lists and calls its peers less often.
+# These rates limit the directory entries that a sidecar fetches and the calls that it makes to peers, so that it does both less
+# often in a large fleet.
 _NODES_PER_SECOND = 25
 _CALLS_PER_SECOND = 100
 _MAX_BATCH_SECONDS = 2.0
@@ -50,7 +51,10 @@ _FLOOR_BYTES = 64
 
 @dataclass(eq=False)
 class _Sent:
-    """What a peer has received since it last started: the change logs up to the positions ``ends``, and the erases ``floors``."""
+    """What a peer has received from this sidecar since the peer last started.
+
+    ``ends`` has the positions reached in the logs of puts and of deletes, and ``floors`` has the erases.
+    """
 
     ends: list[int] = field(default_factory=lambda: [1, 1])
     floors: dict[Scope, Floor] = field(default_factory=dict)
@@ -63,7 +67,7 @@ class Peer:
 
     Attributes:
         seen_at: When it last responded or was listed, on the event loop's clock.
-        pools: Its entries in the latest listing.
+        pools: Its pools in the latest listing of the directory.
         error: Why the last call failed, if it did.
     """
 
@@ -88,7 +92,7 @@ class Peer:
 class Exchange:
     """Synchronizes the puts, deletes and erases in ``order`` with all peers of the sidecar at ``address``.
 
-    Set ``control`` before :meth:`run`. Event loop only.
+    Set ``control`` to this sidecar's gRPC address before :meth:`run`. Event loop only.
     """
 
     def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
@@ -110,7 +114,10 @@ class Exchange:
 
     @property
     def was_frozen(self) -> bool:
-        """Whether the process has stood still for long enough to miss a remove_all, and has not caught up yet."""
+        """Whether this process was paused, as by SIGSTOP, and has not caught up with its peers yet.
+
+        Only a pause that is long enough to miss a fleet-wide deletion of values (remove_all) counts.
+        """
         return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
 
     async def run(self) -> None:
@@ -172,7 +179,7 @@ class Exchange:
         await asyncio.gather(*(self._send(peer, wants_news=wants_news) for peer in peers if not peer.is_released))
 
     async def flush(self) -> None:
-        """Send the last changes of a sidecar that is stopping."""
+        """Send the reachable peers the puts, deletes and erases that they still lack, before this sidecar stops."""
         await self.send_to([peer for peer in self.peers.values() if self._has_news(peer) and not peer.error])
 
     async def prepare_source(self, info: NodeInfo) -> bool:
@@ -203,7 +210,8 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        # Adopt the peer's clock only after sending it the local erases, so that it can measure how far ahead its clock was.
+        # Advance the local clock to the peer's only after sending it the local erases. The peer needs the difference between the
+        # two clocks to convert those erases' timestamps to its own.
         order.clock.observe(update.clock)
         # Save received erases before responding. After a crash here, the sender may no longer be there to repeat them.
         if update.floors:
@@ -311,7 +319,10 @@ class Exchange:
             self._changed.set()
 
     async def _send_briefly(self, peer: Peer) -> bool:
-        """Send changes to a peer that is catching up, within its call's timeout. Return whether it should ask for more."""
+        """Send puts, deletes and erases to a peer that has asked for them, stopping before the peer's RPC times out.
+
+        Return whether the peer should ask again for more.
+        """
         if not self._has_news(peer) and peer.sent.floors_version == self._order.floors.version:
             return False
         before = list(peer.sent.ends)
@@ -376,7 +387,7 @@ class Exchange:
         return not is_last or receipt.has_more or sent is not peer.sent
 
     def _has_dropped_unsent(self, peer: Peer) -> bool:
-        """Return whether a local put or delete may have left the logs before it was sent to ``peer``."""
+        """Return whether the bounded logs may have overwritten a local put or delete before it was sent to ``peer``."""
         return any(changes.own_start > position for changes, position in zip(self._order.logs, peer.sent.ends, strict=True))
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:

@@ -1,6 +1,9 @@
 """Timestamps the values that a pool stores, and decides which blocks in its memory are dead: replaced, deleted or erased.
 
-Every tier and peer delivers into memory, so checking a chain's first block there, before it is handed out, covers them all.
+Every tier and peer delivers into memory, so it is enough to check the first block of a prefix or value there, before a client or
+peer gets it.
+
+A value is data that a client stores under a key of its own choice, and can replace or delete.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
 
 _ARENA_REGION = 0
-_ERASE_SECONDS = 1.0  # A put that finishes within this time after an erase may have started before that erase.
+# A put that finishes within this time after an erase may have started before that erase, so its blocks count as erased too.
+_ERASE_SECONDS = 1.0
 
 
 @lru_cache(maxsize=1024)
@@ -38,7 +42,7 @@ def hash_tenant(namespace: Namespace) -> int:
 
 
 class GatedDisk(Protocol):
-    """The part of ``DiskTier`` that :class:`Gate` uses."""
+    """The disk tier's methods that a pool needs to check whether its data was replaced, deleted or erased."""
 
     @property
     def directories(self) -> Sequence[Path]: ...
@@ -51,7 +55,7 @@ class GatedDisk(Protocol):
 
 
 class GatedPool(Protocol):
-    """The part of ``CachePool`` that :class:`Gate` uses."""
+    """The cache pool's attributes that are needed to find and discard its replaced, deleted or erased blocks."""
 
     order: Order
 
@@ -83,13 +87,16 @@ class Gate:
 
     @property
     def open_format(self) -> str:
-        """The name of the block format that the pool's disk has open, or "" unless the whole disk is in service."""
+        """The name of the disk files that the pool has open for its current model and layout.
+
+        It is "" unless all of the pool's disk directories are in service.
+        """
         disk = self._node.disk
         is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
         return self._format_name if is_open else ""
 
     def may_have(self, head: BlockKey) -> bool:
-        """Return whether the pool has a value's first block on disk, or in memory from where it may reach a disk."""
+        """Return whether the pool's disk may have the value that starts at the block ``head``, or may get it from memory."""
         disk = self._node.disk
         store = self._node.store_or_none
         if disk is None or store is None:
@@ -99,7 +106,8 @@ class Gate:
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Timestamp a value that a client has just stored, which makes it the latest version of its key.
 
-        Return whether the caller must await :meth:`save_put` before it acknowledges the put.
+        Return whether the caller must wait for the put's record to reach a disk (:meth:`save_put`) before it acknowledges the
+        put.
         """
         order = self._order
         store = self._node.generation.store
@@ -119,9 +127,12 @@ class Gate:
         return replaces or not has_lease or self._may_replace_unlogged_copy(keys)
 
     async def save_put(self) -> None:
-        """Wait until a disk has a put's record, because another rank or a peer may have the version that it replaces.
+        """Wait until the record of the latest put is durable on a disk.
 
-        A disk that has failed does not stop the put. The socket directory and the peers still get the record.
+        If a crash lost it, another rank or a peer could bring back the version that the put replaced.
+
+        A disk that has failed does not stop the put. The record still goes to the peers, and to a log file in the sidecar's
+        socket directory.
         """
         disk = self._node.disk
         has_failed = disk is not None and disk.index() is None and disk.describe_failure()
@@ -129,7 +140,11 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Update and return the record of puts and deletes that the disk has missed and the change logs no longer have."""
+        """Update and return the timestamps of the last put and delete that the pool's disk has missed for good.
+
+        A disk misses those that the bounded logs overwrite while it is closed or out of service. Its older values may then be
+        stale.
+        """
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
             return DiskGaps()
@@ -143,8 +158,8 @@ class Gate:
     def may_lend(self, key: BlockKey) -> bool:
         """Return whether a block in memory may be sent to a peer.
 
-        A value may not if this pool could have missed its replacement or deletion, because the peer may have forgotten that
-        change too.
+        KV always may. A client's value is withheld if this pool could have missed its replacement or deletion, because the peer
+        may have forgotten that change too.
         """
         order = self._order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
@@ -156,7 +171,7 @@ class Gate:
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Record the deletion of these values for the whole fleet.
 
-        Hard-pinned values are skipped, and the caller waits for them.
+        Values with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
         """
         order = self._order
         stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
@@ -173,7 +188,10 @@ class Gate:
         return read_version(self._get_arena(), store.layout, block)
 
     def describe_chain(self, first: BlockKey) -> tuple[Namespace, int]:
-        """Return the namespace and the timestamp to send to a peer with a chain of blocks. For KV, the timestamp is 0."""
+        """Return the namespace and put timestamp to send to a peer with the prefix or value that starts at ``first``.
+
+        Only clients' values have a timestamp, so it is 0 for KV.
+        """
         block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
@@ -199,7 +217,10 @@ class Gate:
         return False
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
-        """Discard a chain of blocks that was replaced, deleted or erased. Return False if its first block stays, being in use."""
+        """Discard the prefix or value with these ``keys`` if it was replaced, deleted or erased.
+
+        Return False if its outdated first block is still in memory because it is in use, and True otherwise.
+        """
         if not keys or not self.is_dead(keys[0], namespace):
             return True
         self._node.discard(keys[:1])
@@ -213,22 +234,27 @@ class Gate:
     async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
         """Exchange erase records with a peer before taking its blocks, and return whether that worked.
 
-        Raises PeerUnavailableError if it may send blocks that were erased.
+        Raises PeerUnavailableError if the exchange failed and an erase covers this namespace, because the peer could then send
+        erased blocks.
         """
         exchange = self._order.exchange
         if exchange is None or await exchange.prepare_source(source):
             return True
         weights = self._node.last_generation.store.weights
         for floor in self._order.floors:
-            # Without a namespace, any tenant's erase may apply: the drains and replicas of earlier releases do not name their
-            # tenant.
+            # Without a namespace, assume that any tenant's erase applies. Sidecars of earlier releases name no tenant when they
+            # migrate or replicate blocks.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
                 why = "it is unreachable or runs an earlier release, so it has not applied an erase"
                 raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
         return False
 
     async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
-        """Return the keys to accept of a chain that a peer offers. Of two versions of a value, the older one is dropped."""
+        """Return which of ``keys`` to accept from a peer that wants to copy a prefix or value to this pool.
+
+        If the pool has another version of the value, the older of the two is dropped. ``stamp`` is the time of the peer's
+        version.
+        """
         node = self._node
         store = node.generation.store
         if not keys:
@@ -278,7 +304,7 @@ class Gate:
         return is_old and may_be_outdated(version, *self.update_disk_gaps(store).own)
 
     def _is_doubtful(self, head: BlockKey, version: Version, *, is_source_current: bool) -> bool:
-        """Return whether a peer's copy of a value may predate a local put or delete that the change logs no longer have."""
+        """Return whether a peer's copy of a value may be stale, because the record of a later put or delete may be missing."""
         order = self._order
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
@@ -293,8 +319,8 @@ class Gate:
         disk = self._node.disk
         if disk is None or order.find_change(head):
             return False
-        # The change logs have forgotten this key, so only the local disk can show that a newer version exists. If the peer's
-        # copy has no timestamp, any copy on the disk may be newer.
+        # The bounded logs of puts and deletes have no entry for this key, so only the local disk can show that a newer version
+        # exists. If the peer's copy has no timestamp, any copy on the disk may be newer.
         min_newer_stamp = stamp + 1 if stamp > UNKNOWN_STAMP else 0
         return disk.may_have(head, min_newer_stamp)
 

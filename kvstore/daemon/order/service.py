@@ -1,4 +1,7 @@
-"""Serves the Erase and RemoveValues RPCs. Each records a floor, the time before which data is dead, on all sidecars."""
+"""Serves the Erase and RemoveValues RPCs.
+
+Each records a *floor* on all sidecars: a timestamp that invalidates all older data in its scope, such as a tenant or a model.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,7 @@ class OrderService:
         await self._storage.wait_until_loaded()
 
     async def flush(self) -> None:
-        """Save and send the last changes of a sidecar that is stopping."""
+        """Save the remaining records of puts, deletes and erases and send them to the peers, before the sidecar stops."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS):
                 await asyncio.gather(self._save_last(), self.exchange.flush())
@@ -111,7 +114,10 @@ class OrderService:
         return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
 
     async def remove_values(self, request: RemoveValues, _: rpc.Call) -> RemovedValues:
-        """Serve RemoveValues. Raises OverloadedError while the removal continues."""
+        """Serve RemoveValues, which deletes all of one tenant's values in the fleet.
+
+        Raises OverloadedError if that is still in progress. The client then repeats the call to get the result.
+        """
         if (task := self._removals.get(request.call_id)) is None:
             loop = asyncio.get_running_loop()
             task = self._removals[request.call_id] = asyncio.create_task(self._remove_values(request))
@@ -160,7 +166,9 @@ class OrderService:
         return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
-        """Resend a remove_all to the listed peers that lack it, for as long as a dead peer's directory entry can last.
+        """Resend a deletion of all of a tenant's values (remove_all) to the peers in the directory that have not received it.
+
+        Keep trying until the directory entry of a crashed peer would have expired.
 
         Return a message for each problem that remains.
         """
@@ -184,7 +192,10 @@ class OrderService:
 
 
 def _may_have_values(peer: Peer) -> bool:
-    """Return whether a peer has a listed pool of values. A pool without a worker does not announce its format."""
+    """Return whether the directory lists a pool of this peer that may be dedicated to clients' values instead of KV.
+
+    A store pool without a worker counts, because its entry does not say what it holds.
+    """
     return any(
         info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
     )
@@ -193,7 +204,7 @@ def _may_have_values(peer: Peer) -> bool:
 def _is_disk_behind(node: CachePool) -> bool:
     """Return whether a working disk has yet to apply this sidecar's latest puts and deletes.
 
-    If those left the change logs unapplied, the disk's values could no longer be trusted.
+    If the bounded logs overwrote those records before the disk applied them, the disk's values could no longer be trusted.
     """
     store = node.store_or_none
     if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
@@ -207,7 +218,10 @@ def _holds_values(node: CachePool) -> bool:
 
 
 async def _list_values(node: CachePool, marker: bytes) -> bytearray:
-    """Return the concatenated keys of one tenant's values (those with ``marker``) in a pool's memory or on its working disk."""
+    """Return the concatenated keys of one tenant's values in a pool's memory or on its working disk.
+
+    ``marker`` is the bytes within a key that identify the tenant.
+    """
     if node.disk is not None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_OPEN_SECONDS):
@@ -221,7 +235,10 @@ async def _list_values(node: CachePool, marker: bytes) -> bytearray:
 
 
 async def _remove_dead(node: CachePool, heads: bytearray) -> str:
-    """Remove from a pool the values among ``heads`` that a remove_all covers. Return why its disk may still have some, or ""."""
+    """Remove from a pool's memory and disk the values that a client's remove_all has deleted.
+
+    ``heads`` has the concatenated keys of the candidates' first blocks. Return why the disk may still have some, or "".
+    """
     async for keys in _split(heads):
         if dead := list(filter(node.is_dead, keys)):
             node.discard(dead)
@@ -257,5 +274,5 @@ async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
 
 
 def _count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
-    """Count the keys that are not ``kept``. Their first eight bytes are enough to tell them apart."""
+    """Count the distinct keys in ``found`` that are not in ``kept``. Their first eight bytes are enough to tell them apart."""
     return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))

@@ -18,7 +18,7 @@ from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.node import NodeInfo
 
-_LOG_CAPACITY = 1 << 19  # The number of entries in each change log. A full log takes 24 MiB.
+_LOG_CAPACITY = 1 << 19  # The number of entries in the log of puts, and in that of deletes. A full log takes 24 MiB.
 _MAX_DISK_FORMATS = 1024
 
 
@@ -46,7 +46,10 @@ class OrderExchange(Protocol):
 
 
 class OrderedPool(Protocol):
-    """One of the pools that share an :class:`Order`. ``gate.Gate`` implements and documents it."""
+    """What the sidecar's record of puts and deletes needs from each pool, to tell where old values may remain on disk.
+
+    ``gate.Gate`` implements and documents it.
+    """
 
     @property
     def open_format(self) -> str: ...
@@ -54,22 +57,28 @@ class OrderedPool(Protocol):
 
 
 class Order:
-    """One sidecar's fleet clock, erase records (floors) and logs of puts and deletes (changes). Event loop only.
+    """One sidecar's record of the fleet's puts, deletes and erases, which decides what data is stale. Event loop only.
+
+    A *stamp* is a timestamp on the clock that all sidecars keep in step. A *change* records one put or delete, in a bounded log.
+    A *floor* records an erase: it invalidates all older data in its scope, such as a tenant or a model.
 
     Attributes:
         puts: The latest puts in the fleet.
-        deletes: The latest deletes, which include the first half of a replace. Puts cannot push them out of this log.
-        late: Changes that are older than what those logs have forgotten or lost. They are neither saved nor relayed.
+        deletes: The latest deletes, including that of the old version when a value is replaced. Puts cannot push them out of this
+            log.
+        late: Changes from peers that arrived after those two logs had already overwritten or lost newer ones. They are neither
+            saved nor relayed.
         log_id: The stamp at which the logs got their first change, or 0. It identifies them to peers across restarts.
-        version: Rises with every change.
-        last_recorded: The stamp of the latest put or delete of this run.
+        version: A counter that rises whenever this state changes.
+        last_recorded: The stamp of the latest put or delete that this process has made.
         lost_until: A crash may have lost the records of this sidecar's puts up to this stamp.
-        disk_gaps: What each format of each pool's disk has missed.
-        erased_at: For a floor's scope, the monotonic time up to which blocks that were copied into memory are dead.
-        issued_by: For a floor's scope, the latest monotonic time at which it can have been issued.
+        disk_gaps: For each pool's disk files of one model and layout, which changes the logs overwrote before those files had
+            applied them.
+        erased_at: For a floor's scope, the monotonic time up to which blocks that were copied into memory count as erased.
+        issued_by: For a floor's scope, the latest monotonic time at which the erase can have been issued.
         on_floor: Called without arguments after the floors have changed.
         reporters: Each returns one tier's progress in erasing what a floor covers.
-        storage: Saves this state. Like ``exchange``, it is None in a pool without a sidecar.
+        storage: Saves this state. It and ``exchange``, which shares the state with peers, are None unless a sidecar sets them.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -99,11 +108,11 @@ class Order:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the sidecar knows of no value and no erase."""
+        """Whether the sidecar has no record of any put, delete or erase."""
         return not self.floors and self.puts.end == self.deletes.end == self.late.end == 1
 
     def watch(self) -> asyncio.Event:
-        """Return an event that is set after every change. The caller clears it."""
+        """Return a new event that is set whenever this state changes, as by a put, delete or erase. The caller clears it."""
         event = asyncio.Event()
         self._watchers.append(event)
         return event
@@ -118,9 +127,10 @@ class Order:
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
-        """Return the record of the changes that a disk's block format has missed, and create it if needed.
+        """Return the record of the puts and deletes that the disk files ``name`` have missed, and create it if needed.
 
-        A format that no state file mentions has no timestamped values yet, and so has missed nothing.
+        ``name`` identifies one pool's files for one model and layout. If no saved state mentions them, they hold no timestamped
+        values yet, and so have missed nothing.
         """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
@@ -148,16 +158,17 @@ class Order:
             self.notify()
 
     def may_have_closed_copy(self) -> bool:
-        """Return whether disk files that no pool has open may hold valid values whose puts the log has forgotten."""
+        """Return whether disk files that no pool has open may hold valid values whose puts the bounded log has overwritten."""
         if not self.puts.horizon:
             return False
         open_formats = {pool.open_format for pool in self.pools}
         return any(name not in open_formats and gaps.applied >= self.puts.own_horizon for name, gaps in self.disk_gaps.items())
 
     def note_horizons(self, log_id: int, horizons: Sequence[int], own_horizons: Sequence[int]) -> None:
-        """Work out from a peer's message whether any puts or deletes left the fleet's logs before they reached this sidecar.
+        """Note whether the peers' bounded logs overwrote any puts or deletes before those reached this sidecar.
 
-        Call this before the message's changes are added.
+        The arguments come from a peer's message. ``horizons`` has the timestamps of the latest overwritten put and delete of any
+        sidecar, and ``own_horizons`` those of that peer. Call this before adding the message's puts and deletes.
         """
         is_complete = self.storage is None or self.storage.is_complete
         has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
@@ -168,15 +179,15 @@ class Order:
             if horizon > max(log.received, log.fleet_horizon):
                 missed = horizon
             elif own_horizon > max(last_followed, first_stamp):
-                # The peer's own changes left its log before they got here, as when both sides of a network partition keep
-                # writing.
+                # The peer's log overwrote some of its own puts or deletes before they got here, as when both sides of a network
+                # partition keep writing.
                 missed = own_horizon
             log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
             log.fleet_horizon = max(log.fleet_horizon, horizon)
         self.followed.advance(log_id, own_horizons)
 
     def receive(self, log_id: int, puts: Rows, deletes: Rows) -> None:
-        """Add the next changes of a peer's logs.
+        """Add a batch of puts and deletes from a peer to the local logs.
 
         Very old ones go to a separate log, so that a returning peer cannot push out newer ones.
         """
@@ -214,8 +225,9 @@ class Order:
         """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # An erase that arrives late normally also covers what was stored since. That is not needed for remove_all, because values
-        # carry their timestamps. Nor is it done while a state file is unread, which may show that the erase was applied long ago.
+        # An erase that arrives late normally also covers what was stored until it arrived, because copies between tiers hide a
+        # block's age. There are two exceptions. A client's remove_all concerns only values, which carry exact timestamps. And
+        # while a state file is unread, that file may show that the erase was applied long ago.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

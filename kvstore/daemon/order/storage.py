@@ -37,22 +37,23 @@ _BATCH_SECONDS = 0.5
 _RETRY_SECONDS = 1.0
 _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
-# The fleet clock's reading in the state file is refreshed at this interval.
+# The state file is rewritten at this interval with the current timestamp, so that a restarted sidecar's clock can resume from it.
 _CLOCK_SECONDS = 60
 _MERGE_ROWS = 4096  # Merging this many saved changes blocks the event loop for about 2 ms.
-_RECENT_RECORDS = 1 << 15  # The socket directory keeps this many puts, and as many deletes.
+# The log file in the sidecar's socket directory keeps the records of this many puts, and of as many deletes.
+_RECENT_RECORDS = 1 << 15
 
 
 @dataclass(eq=False)
 class _Copy:
-    """One directory's copy of the state file and the change log, and how current that copy is.
+    """One directory's copy of the state file, which has the erases, and of the log of puts and deletes.
 
     Attributes:
         is_ours: The sidecar has locked the directory, and may write to it.
-        ends: The position in each log up to which the copy is durable.
+        ends: The position in the in-memory logs of puts and of deletes up to which the copy is durable.
         log_bytes: The size of the log file, or 0 if it must be written afresh.
-        lease_end: The end of the lease in the log file.
-        summary: Identifies what the state file has.
+        lease_end: The timestamp, as saved in the log file, until which puts may be acknowledged without a sync.
+        summary: A summary of the state that was last written. The state file is rewritten when the current one differs.
     """
 
     directory: Path
@@ -69,7 +70,10 @@ class _Copy:
 
 
 class RecentChanges:
-    """The log file of the socket directory: a ring in which puts have the even slots and deletes the odd ones."""
+    """Records this sidecar's latest puts and deletes in a file in its socket directory, so that they outlive a crash.
+
+    The file is a ring in which puts have the even slots and deletes the odd ones.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -89,7 +93,8 @@ class RecentChanges:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
-        # A failed write is tolerated: disks and peers still get the change, and saving the state file reports the cause.
+        # Ignore a failed write, because the disks and peers still get the record. The error is logged when the state file in the
+        # same directory cannot be saved.
         except OSError:
             return
 
@@ -129,7 +134,7 @@ class Storage:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all files of earlier runs have been read."""
+        """Whether all records of puts, deletes and erases that earlier sidecar processes saved have been read."""
         return self._has_searched and self._local.is_read and all(copy.is_read for copy in self._copies.values())
 
     async def run(self) -> None:
@@ -142,7 +147,7 @@ class Storage:
                     group.create_task(self._keep(await self._unstarted.get()))
 
     async def wait_until_loaded(self) -> None:
-        """Wait for the files of earlier runs, except those on drives that fail or hang."""
+        """Wait until the saved puts, deletes and erases are loaded, except those on drives that fail or hang."""
         if not self._is_loaded:
             await self._wait_until(lambda: self._has_tried((self._local, *self._copies.values())), _WAIT_SECONDS)
             await self._wait_until(lambda: not self._num_merging, None)
@@ -156,7 +161,10 @@ class Storage:
             copy.changed.set()
 
     async def reopen(self, directories: Sequence[Path]) -> None:
-        """Read the files of directories that are about to serve, and write them again in case a drive was replaced."""
+        """Load the saved deletes and erases of disk directories that are about to serve blocks.
+
+        Their state files are also rewritten, in case a drive was replaced.
+        """
         copies = [self._ensure_copy(directory) for directory in directories]
         for copy in copies:
             copy.error = ""
@@ -175,7 +183,10 @@ class Storage:
             copy.urgent.set()
 
     async def save(self) -> str:
-        """Wait until all changes and floors so far are durable on a disk, if there is one. Return why they are not, or ""."""
+        """Wait until the records of all puts, deletes and erases so far are durable on one disk, if the sidecar has any.
+
+        Return why they are not, or "".
+        """
         ends = [each.end for each in self._order.logs]
         version = self._order.floors.version
         disks = [copy for copy in self._copies.values() if copy.is_ours]
@@ -224,10 +235,10 @@ class Storage:
         order.lease.update(order.clock.stamp(), are_puts_saved=copy.ends[0] >= order.puts.own_end)
 
     def _take_over_lease(self) -> None:
-        """Note which puts a crash may have lost.
+        """Work out up to which timestamp a crash of the previous process may have lost the records of puts.
 
-        An open lease means that the earlier run may have acknowledged puts without syncing them. Unless the socket directory
-        still has their records, they count as lost.
+        A *lease* is a saved period in which puts may be acknowledged without a sync, and a clean stop closes it. If it is still
+        open, its puts count as lost, unless the log file in the socket directory has their records.
         """
         order = self._order
         end = self._earlier_lease_end
@@ -250,7 +261,10 @@ class Storage:
         return self._copies[directory]
 
     async def _search(self) -> None:
-        """Find the directories of earlier runs, whose pools may open much later or never."""
+        """Find the disk directories of earlier sidecar processes, to load their deletes and erases now.
+
+        The pools that own them may open much later, or never.
+        """
         if self._disk_dir is not None:
             for directory in await in_own_thread(partial(find_directories, self._disk_dir)):
                 self._ensure_copy(directory)
@@ -293,8 +307,8 @@ class Storage:
             self.recent.resume(slots)
             if state is None or state.boot_id == self._boot_id:
                 self._recent_since = int(rows[0, STAMP])
-            # If the logs are full, load the disks' copies first. Their older changes would push out the socket directory's newer
-            # ones.
+            # If the bounded logs of puts and deletes are full, load the disks' log files first. If they came last, their older
+            # entries would push out the newer ones from the socket directory's file.
             if any(each.horizon for each in self._order.logs):
                 await self._wait_until(lambda: self._has_tried(self._copies.values()), _FULL_LOG_SECONDS)
         async with self._merging:
@@ -334,7 +348,10 @@ class Storage:
             order.merge(changes, rows[is_wanted], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
 
     def _measure_age(self, state: SavedState) -> int:
-        """Return the nanoseconds since a state was saved. The host's clock may have been set back since."""
+        """Return the age of a saved state in nanoseconds, by which the caller advances the saved clock.
+
+        The result allows for the host's time of day having been set back since.
+        """
         if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
             return int((time.monotonic() - state.uptime) * SECOND)
         elapsed = time.time_ns() - state.wall_time
@@ -346,8 +363,8 @@ class Storage:
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # Save whenever a quarter of a change log has been overwritten, so that each disk's saved position is still in the log
-        # after a restart.
+        # Save whenever a quarter of the log of puts or deletes has been overwritten. The state file says how far each disk has
+        # applied that log, and the log must still reach back to that point after a restart.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
@@ -386,7 +403,8 @@ class Storage:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
-        # A rewritten log file lacks the changes that the in-memory logs have dropped, so first save how far those reach.
+        # A rewritten log file lacks the puts and deletes that the in-memory logs have overwritten. First save their latest
+        # timestamps in the state file, so that a restarted sidecar knows what is missing.
         if not offset and any(each.horizon for each in order.logs):
             copy.summary = None
             await self._write_state(copy)

@@ -31,7 +31,8 @@ class Sweeper:
         self._logs = (*node.order.logs, node.order.late)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
-        # The scopes that were erased again during their sweep. The next sweep continues their count of erased blocks.
+        # The scopes, such as a tenant or a model, that were erased again while their blocks were being removed. The next pass
+        # adds to their count of erased blocks instead of resetting it.
         self._overtaken: set[Scope] = set()
         self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
         self._order.on_floor.append(self._void_writes)
