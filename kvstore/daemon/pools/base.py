@@ -1,4 +1,4 @@
-"""What every pool has: an address in the cluster, an attached worker and a *generation*, its blocks for the current model."""
+"""The base class of all pools, which manages a pool's cluster address, its attached worker and its current blocks."""
 
 from __future__ import annotations
 
@@ -45,9 +45,11 @@ __all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
 
 log = logging.getLogger(__name__)
 
-# Submitting pages never blocks, so doorbell threads exit quickly.
+# How long closing a pool waits for its aborted transfers, and for each thread that forwards a worker's written pages. Those
+# threads never block on a send, so they exit quickly.
 _JOIN_SECONDS = 1.0
-# The longest interval between checks for expired grants and blocks. Releasing blocks can start a TTL without triggering a check.
+# The longest interval between checks for expired transfers and cached blocks. Periodic checks are needed because releasing a
+# block can start its TTL without waking the task that checks.
 _SWEEP_SECONDS = 5.0
 
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
@@ -55,7 +57,11 @@ GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], P
 
 @dataclass(slots=True, eq=False)
 class WorkerSession:
-    """One attachment of a worker. ``number`` counts attachments, and ``over`` fails when the daemon ends the session."""
+    """The state of one worker from when it attaches to a pool until it detaches.
+
+    ``number`` is the session's sequence number in the pool. The future ``over`` gets an exception when the sidecar ends the
+    session.
+    """
 
     number: int
     worker: WorkerInfo
@@ -64,21 +70,24 @@ class WorkerSession:
     device_engine: Engine | None = None
     """The sender for the device memory that the worker has exported for GPUDirect."""
     device_grants: DeviceGrants | None = None
-    """The write grants on the worker's GPU memory, if it has also exported that memory for receiving."""
+    """Tracks which blocks of the worker's GPU memory peers may write, if the worker has exported it for receiving too."""
     device_views: dict[int, tuple[Engine, DeviceGrants]] = field(default_factory=dict)
-    """The sender and the write grants for each set of KV cache groups (a *view*) that the worker exports separately."""
+    """The sender and the tracker of incoming writes for each *view*: a set of KV cache groups that is exported separately."""
     _callbacks: dict[Callable[[], None], None] = field(default_factory=dict)
 
     def find_device(self, view: int) -> tuple[Engine | None, DeviceGrants | None]:
-        """Return the sender and the write grants for one view of the worker's GPU memory. Each is None unless it was exported."""
+        """Return the sender and the tracker of incoming writes for the GPU memory of one set of KV cache groups (``view``).
+
+        Each is None unless the worker has exported that memory for the purpose.
+        """
         return self.device_views.get(view, (None, None)) if view else (self.device_engine, self.device_grants)
 
     def on_end(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` once when the worker detaches, before its grants fail and its blocks are released."""
+        """Run ``callback`` once when the worker detaches, before its incoming transfers fail and its blocks are freed."""
         self._callbacks[callback] = None
 
     def close(self) -> None:
-        """Run the callbacks of :meth:`on_end`."""
+        """Run the callbacks that were registered for the moment when the worker detaches."""
         for callback in list(self._callbacks):
             callback()
 
@@ -89,14 +98,18 @@ class WorkerSession:
 
 
 def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[[DoorbellReader], None]) -> WorkerSession:
-    """Create a session and ``start`` its doorbell reader. Raises PeerUnavailableError if the host lacks the resources."""
+    """Create a worker's session, and call ``start`` on the reader of its reports of written KV pages.
+
+    Raises PeerUnavailableError if the host lacks the memory, file descriptors or threads.
+    """
     loop = asyncio.get_running_loop()
 
     def on_failure(error: KvferryError) -> None:
         loop.call_soon_threadsafe(session.end, error)
 
     reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    # Start the doorbell thread of an engine only on first use, because only the connectors of earlier releases use it.
+    # For an engine that allocates its own blocks, start the thread that reads reports of written pages only on first use. Only
+    # the connectors of earlier releases send such reports.
     reader.starts_on_use = worker.gives_blocks
     session = WorkerSession(number, worker, reader, loop.create_future())
     try:
@@ -110,7 +123,10 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
 
 
 def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> Layout:
-    """Return the worker's layout with its final number of blocks. Raises MemoryUnavailableError if the arena is too small."""
+    """Return the worker's KV layout with the number of blocks that the pool will have.
+
+    Raises MemoryUnavailableError if the pool's memory, ``arena_bytes``, is too small.
+    """
     fits = worker.layout.sized(arena_bytes)
     layout = worker.layout if worker.gives_blocks else fits
     if layout.blocks > fits.blocks:
@@ -140,26 +156,30 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
 
 
 def supports_order(worker: WorkerInfo, pool: Layout) -> bool:
-    """Return whether a worker can address the blocks of ``pool``. A worker that prefers an axis order accepts any."""
+    """Return whether a worker can use a pool whose KV tensors have the axis order of the layout ``pool``.
+
+    A worker that sets the preference ``pool_order`` can adapt to any order. Other workers need that of their own layout.
+    """
     return bool(worker.pool_order) or worker.layout.order == pool.order
 
 
 @dataclass(eq=False)
 class BasePool:
-    """A pool that sends and receives blocks. Event loop only; other threads use the generation's store.
+    """A pool that sends and receives blocks. Event loop only; other threads use its thread-safe block store.
 
-    On its own it is a transfer pool: the staging slots or KV cache of an engine that allocates its blocks, which caches nothing.
+    This base class caches nothing. It holds the staging slots or KV cache of an engine that allocates the blocks itself. The
+    *arena* is the pool's shared memory.
 
     Attributes:
-        new_generation: Creates a pool generation over the arena.
-        start_reader: Starts a new doorbell reader.
+        new_generation: Creates the block store, sender and receiver for one model and layout in the arena.
+        start_reader: Starts the reader of a new worker's reports of written pages.
         control: The gRPC target of this pool.
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
-        place: Called with the PCI address of an engine's GPU. If the arena is on another NUMA node, it returns a function like
-            ``grow`` that replaces it.
+        place: Called with the PCI address of an engine's GPU. If the arena is on another NUMA node, it returns a function that
+            reallocates the arena on the GPU's node, with the signature of ``grow``.
         min_bytes: The size to grow to for a worker that leaves allocation to the sidecar.
         annotate: Adds the sidecar's fields to the directory entry.
-        changed: Set when :meth:`describe` would return something new.
+        changed: Set when the pool's directory entry has changed.
         drained: Set when a drain has finished.
     """
 
@@ -182,7 +202,8 @@ class BasePool:
         self.lookups = Lookups(self.clock)
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
-        # Returns the blocks of the engine's own KV cache that failed direct loads still hold.
+        # A callback that lists the engine's GPU blocks that cannot be reused yet, because a GPU-to-GPU transfer into them has
+        # failed.
         self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple
         self.mappings = Mappings()
         # This event is set while a worker that has left may still access the blocks that it held.
@@ -198,10 +219,14 @@ class BasePool:
         self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
         # The pending result of a thread that is closing the previous model's state or growing the pool's memory.
         self._pending: asyncio.Future[None] | None = None
-        self._may_lack_arena = False  # Stays set if growing the arena fails, because the old arena is released first.
+        # Whether the pool may have no memory, so that the next attachment must allocate it. Growing frees the old memory first,
+        # so this stays True after a failure to grow.
+        self._may_lack_arena = False
         self._num_sessions = 0
-        self._closed_readers: list[DoorbellReader] = []  # Closed doorbell readers whose threads may still be exiting.
-        self._new_deadline = asyncio.Event()  # Wakes the task that reclaims expired grants and leases.
+        # The readers of detached workers' page reports. They are kept until their threads have exited.
+        self._closed_readers: list[DoorbellReader] = []
+        # Wakes the task that frees the blocks of expired incoming transfers and read leases.
+        self._new_deadline = asyncio.Event()
         self._next_sweep = -math.inf
 
     def describe(self) -> NodeInfo:
@@ -265,7 +290,10 @@ class BasePool:
         return self.session.worker
 
     def doorbell(self) -> tuple[int, tuple[int, int]] | None:
-        """Return the session number and its doorbell's descriptors, or None if no worker is attached."""
+        """Return the worker's session number and its doorbell's file descriptors, or None if no worker is attached.
+
+        The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written.
+        """
         session = self.session_or_none
         if session is None or session.bells.descriptors is None:
             return None
@@ -286,13 +314,14 @@ class BasePool:
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
         """Attach a worker. The pool keeps its blocks if the worker has the same layout and fingerprint as the last one.
 
-        A generation is never reused by or after an engine that manages allocation. The engine could overwrite cached blocks, or
-        use blocks that its predecessor's peers may still write.
+        The pool starts empty, however, if the new or the previous worker allocates blocks itself. Such an engine could overwrite
+        cached blocks, or use blocks that its predecessor's peers may still write.
 
         Raises:
             OverloadedError: Another worker is attached.
-            MemoryUnavailableError: The arena is too small.
-            PeerUnavailableError: The node is draining, the doorbell cannot be created, or a new generation must wait for a fence.
+            MemoryUnavailableError: The pool's memory is too small.
+            PeerUnavailableError: The node is draining, the ring buffer for the worker's page reports cannot be created, or the
+                pool must be reset while a detached worker can still access its blocks.
         """
         self.require_vacant()
         needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else self.min_bytes
@@ -316,7 +345,7 @@ class BasePool:
         return session, Attached(self.address, self.generation.store.layout, self.arena_bytes, session.number)
 
     def detach(self, session: WorkerSession) -> None:
-        """End a worker's session: abort its hand-offs, fail its grants, and release or quarantine its blocks."""
+        """End a worker's session: fail its outgoing and incoming transfers, and free its blocks once no peer can access them."""
         if self.session_or_none is not session:
             return
         self.session_or_none = None
@@ -342,18 +371,18 @@ class BasePool:
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
     def receive(self, request: Receive) -> Grant:
-        """Open a grant on engine-allocated blocks. Thread-safe."""
+        """Allow a peer to write the blocks that the engine has allocated for ``request``, and return that grant. Thread-safe."""
         self.require_allocator(engine=True)
         grant = self.generation.store.receive(request)
         self._sweep_within(request.timeout_seconds)
         return grant
 
     async def sweep(self) -> None:
-        """Reclaim grants and leases as they expire, until cancelled."""
+        """Free the blocks of incoming transfers and read leases as they expire, until cancelled."""
         self._loop = asyncio.get_running_loop()
         while True:
             self._new_deadline.clear()
-            # If another thread adds a deadline while expired holds are being reclaimed, this makes it request another pass.
+            # With the next check set to infinity, any deadline that another thread adds during this pass wakes this task again.
             self._next_sweep = math.inf
             seconds = store.expire(self.pushes.owners()) if (store := self.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)
@@ -361,10 +390,11 @@ class BasePool:
             await wait_for_event(self._new_deadline, seconds)
 
     async def close(self) -> None:
-        """Close the pool's block store and links, and join the doorbell threads."""
+        """Close the pool's block store and links, and join the threads that read workers' reports of written pages."""
         if self.generation_or_none is not None:
             await asyncio.to_thread(self.generation_or_none.close)
-        # Waiting for aborted transfers may time out safely, because one that is still connecting will never read the arena.
+        # Waiting for aborted transfers may time out safely, because one that is still connecting will never read the pool's
+        # memory.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
@@ -376,7 +406,7 @@ class BasePool:
         self.generation_or_none = None
 
     def _sweep_within(self, seconds: float) -> None:
-        """Wake the task that expires grants and leases, if it would sleep past a deadline that was just set. Thread-safe."""
+        """Wake the task that expires transfers and leases, unless it will run within ``seconds`` anyway. Thread-safe."""
         if self.clock.now() + seconds < self._next_sweep:
             self._loop.call_soon_threadsafe(self._new_deadline.set)
 
@@ -431,7 +461,10 @@ class BasePool:
         self.lookups.serve(self.generation_or_none.store)
 
     async def _finish_pending(self) -> None:
-        """Wait for the thread that closes the old block store or grows the memory. If cancelled, the next attachment waits."""
+        """Wait for the thread that closes the old block store or grows the memory.
+
+        If this call is cancelled, the thread goes on, and the next worker that attaches waits for it.
+        """
         if (pending := self._pending) is not None:
             await asyncio.wait([pending])
             self._pending = None

@@ -47,9 +47,12 @@ class PrefetchOutcome(Enum):
 
 @dataclass(eq=False, kw_only=True)
 class CachePool(BasePool):
-    """A pool with the lower tiers that ``open_tiers`` returns. ``replicas`` counts the hot prefixes that it copied to peers.
+    """A pool whose blocks the sidecar allocates and caches, with the disk and object tiers that ``open_tiers`` returns.
 
-    The primary pool is one too. It acts as a transfer pool while its worker allocates the blocks.
+    ``replicas`` counts the hot prefixes that it has copied to peers.
+
+    A sidecar's first pool always has this class. If its worker allocates the blocks itself, the pool only transfers them and
+    caches nothing.
     """
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
@@ -68,10 +71,12 @@ class CachePool(BasePool):
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
-        self.order.pools.append(self.gate)  # The lower tiers are opened last, because that can fail.
+        # Register the pool with the sidecar's record of puts and deletes only now, because opening its tiers can fail.
+        self.order.pools.append(self.gate)
 
     def describe(self) -> NodeInfo:
-        # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.
+        # Leave ``worker`` out of the directory entry for an engine such as vLLM, because routers would call it over gRPC. Such an
+        # engine is announced in the entry's ``engine`` field.
         worker = attached if (attached := self.worker_or_none) and not attached.gives_blocks else None
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
 
@@ -92,12 +97,15 @@ class CachePool(BasePool):
         )
 
     def note_salt(self, salt: str) -> None:
-        """Remember how a client hashes prompts, so that operators can find them by their tokens."""
+        """Remember the salt that a client hashes into its block keys, so that operators can look up its prompts by token IDs."""
         if salt not in self._client_salts and is_client_salt(salt):
             self._client_salts = (salt, *self._client_salts)[:_MAX_CLIENT_SALTS]
 
     def count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
-        """Count a lookup toward the predicted hit ratios. Call this before its blocks are acquired or restored."""
+        """Count a lookup toward the hit ratios that are predicted for other pool sizes.
+
+        Call this before its blocks are acquired or restored.
+        """
         if keys and not is_probe(request_of(owner)):
             self.generation.store.ask(lambda pool, _: pool.count_lookup(keys))
             self.note_use(keys)
@@ -108,7 +116,7 @@ class CachePool(BasePool):
             self.objects.note_use(keys)
 
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
-        """Allocate blocks and open a grant on them. Raises PeerUnavailableError while the pool is draining."""
+        """Allocate blocks for a prompt, and allow one peer to write them. Raises PeerUnavailableError during a drain."""
         self._require_not_draining(Stage.GRANT)
         self.require_allocator(engine=False)
         grant = self.generation.store.open_grant(request, prefills_here=self.worker.role.prefills, counts=counts)
@@ -125,7 +133,7 @@ class CachePool(BasePool):
         counts: bool = True,
         extends: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Lease the cached prefix of ``keys`` for ``seconds``."""
+        """Protect the cached prefix of ``keys`` from eviction for ``seconds`` on behalf of ``owner``, and return its blocks."""
         blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts, extends=extends)
         self._sweep_within(seconds)
         return blocks
@@ -141,9 +149,11 @@ class CachePool(BasePool):
         return store.evict(keys)
 
     async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:
-        """Remove ``keys`` and their descendants from memory and disk, except held and hard-pinned blocks. Returns the count.
+        """Remove ``keys`` and their descendants from memory and disk, and return the number of blocks removed.
 
-        ``is_repeated`` says that the caller will ask again for held blocks, which then get no new readers.
+        Blocks that are in use or have a hard pin stay.
+
+        ``is_repeated`` says that the caller will retry until the blocks in use are gone too. They get no new readers meanwhile.
 
         Raises PeerUnavailableError if the disk is out of service, because it may serve the blocks again when it recovers.
         """
@@ -168,7 +178,7 @@ class CachePool(BasePool):
     async def retire_head(self, head: BlockKey) -> None:
         """Remove a value's first block from memory and all disk directories, waiting for its readers, before it is replaced.
 
-        Raises PeerUnavailableError if a directory that may have the head cannot be written.
+        Raises PeerUnavailableError if a directory that may have that block cannot be written.
         """
         store = self.generation.store
         disk = self.disk

@@ -11,7 +11,8 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Deletions"]
 
-# A pending deletion blocks new readers for this long. Its caller retries sooner for as long as earlier readers remain.
+# A pending deletion keeps new readers from its blocks for this long. While earlier readers remain, the deleting caller retries
+# within this time, which renews it.
 _SECONDS = 1.0
 
 

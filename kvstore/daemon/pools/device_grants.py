@@ -1,4 +1,4 @@
-"""The grants on a KV cache in device memory, whose blocks the engine allocates."""
+"""Tracks peers' rights to write (grants) into an engine's KV cache in GPU memory, whose blocks the engine allocates."""
 
 from __future__ import annotations
 
@@ -29,9 +29,13 @@ _REGION = 0
 
 
 class DeviceGrants:
-    """Receives like a :class:`~.store.Store`, but keeps no record per block: a cache can have millions. Thread-safe.
+    """Tracks incoming transfers into an engine's GPU KV cache. Thread-safe.
 
-    A peer's keys cover the whole cache, so each window does too. Nothing sweeps these grants. Their owner revokes them.
+    Each transfer has a *grant*, a peer's right to write given blocks. No record is kept per block, because a cache can have
+    millions.
+
+    A peer's RDMA rkeys cover the whole cache, so the byte range that each grant opens for writing does too. No background task
+    expires these grants, so the caller that opened one must revoke it.
 
     Args:
         identity: The address, layout and fingerprint of the device memory.
@@ -61,11 +65,16 @@ class DeviceGrants:
         self._lock = threading.Lock()
         self._table = GrantTable(self.layout)
         self._writable: dict[GrantId, Epoch] = {}
-        self._failures: dict[GrantId, KvferryError] = {}  # Each failed grant's error, until conclude() raises it.
+        # The error of each failed incoming transfer, kept until the caller asks for its outcome.
+        self._failures: dict[GrantId, KvferryError] = {}
         self._error: KvferryError | None = None
 
     def receive(self, request: Receive) -> Grant:
-        """Open a grant. Raises ProtocolError if its blocks are invalid or still writable, or the error of :meth:`close`."""
+        """Allow a peer to write the request's GPU blocks, and return that grant.
+
+        Raises ProtocolError if the blocks are invalid, or an earlier transfer may still write them. After :meth:`close`, it
+        raises the error that was passed to that method.
+        """
         require_whole_blocks(self.layout, request)
         with self._lock:
             if self._error is not None:
@@ -80,7 +89,10 @@ class DeviceGrants:
         return grant
 
     def conclude(self, grant: Grant) -> bool:
-        """Return False if a peer may still write the grant's blocks. Otherwise forget it, and raise its error if it failed."""
+        """Return whether an incoming transfer has ended, so that the peer can no longer write its blocks.
+
+        If it has ended in failure, raise its error once instead.
+        """
         with self._lock:
             if grant.grant in self._writable:
                 return False
@@ -89,11 +101,11 @@ class DeviceGrants:
         return True
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """Fail a grant, unless it has ended."""
+        """Withdraw a peer's right to write, and fail its transfer with ``error``, unless the transfer has ended."""
         self._step(self._table.revoke, grant, epoch, error)
 
     def close(self, error: KvferryError) -> None:
-        """Revoke all grants and refuse new ones."""
+        """Fail all incoming transfers with ``error``, and refuse new ones."""
         with self._lock:
             self._error = error
             grants = list(self._writable.items())
@@ -101,7 +113,10 @@ class DeviceGrants:
             self.revoke(grant, epoch, error)
 
     def settle_all(self) -> None:
-        """End the revoked grants whose RDMA writes were never confirmed as stopped. Their queue pairs must be destroyed first."""
+        """End the aborted incoming transfers whose RDMA writes were never confirmed as stopped.
+
+        The caller must first destroy their queue pairs, so that no write can still land.
+        """
         for grant, epoch in list(self._writable.items()):
             self.quiet(grant, epoch)
 

@@ -1,4 +1,4 @@
-"""Lets several ranks each write their part of the same blocks, which are cached when the last part is committed.
+"""Lets several ranks each write their shard (part) of the same blocks, which are cached once all parts are committed.
 
 The sidecar allocates the blocks under an owner of its own. Each writer holds them too until it is done, so they are not reused
 while any may still write (invariant I1). No writer waits for another.
@@ -23,13 +23,14 @@ __all__ = ["JointWrites"]
 
 log = logging.getLogger(__name__)
 
-# How long partly written blocks wait for the other ranks' parts. An engine's ranks write the same blocks in the same order.
+# How long partly written blocks wait for the other ranks' shards before they are discarded. The wait is normally short, because
+# an engine's ranks write the same blocks in the same order.
 _WAIT_SECONDS = 10.0
 
 
 @dataclass(eq=False, slots=True)
 class _Write:
-    """Blocks that several ranks are writing in parts. ``missing`` are the parts that have no writer yet."""
+    """Blocks into which several ranks each write their shard. ``missing`` numbers the shards that no rank has begun yet."""
 
     owner: OwnerId
     store: Store
@@ -45,7 +46,10 @@ class _Write:
 
 
 class JointWrites:
-    """The unfinished joint writes of ``node``. ``release`` frees an owner's blocks. Event loop only."""
+    """Tracks the blocks of the pool ``node`` into which several ranks are each writing their shard.
+
+    ``release`` frees an owner's blocks. Event loop only.
+    """
 
     def __init__(self, node: CachePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
@@ -57,11 +61,14 @@ class JointWrites:
         self._has_warned = False
 
     def find(self, request: ReservePart) -> _Write | None:
-        """Return the oldest write of these blocks that lacks the request's part."""
+        """Return the oldest unfinished write of the request's blocks that still needs the requesting rank's shard, or None."""
         return next((each for each in self._by_keys.get(request.keys, ()) if each.admits(request) and self._is_held(each)), None)
 
     def reserve(self, request: ReservePart) -> Acquired:
-        """Hold the blocks for the writer of one part. Raises OutOfBlocksError or ProtocolError."""
+        """Return the blocks into which a rank writes its shard, and allocate them if it is the first rank to ask.
+
+        Raises OutOfBlocksError or ProtocolError.
+        """
         if (write := self.find(request)) is None:
             write = self._open(request)
         reserved = write.reserved
@@ -75,7 +82,10 @@ class JointWrites:
         return reserved
 
     def commit(self, writer: OwnerId) -> bool:
-        """Count a writer's part as written, and release its hold. Return False if it belongs to no unfinished write."""
+        """Record that a rank has written its shard, and cache the blocks if it was the last one.
+
+        The rank stops holding the blocks. Return False if ``writer`` takes part in no unfinished write.
+        """
         if (write := self._by_writer.pop(writer, None)) is None:
             return False
         write.writers.remove(writer)
@@ -89,7 +99,7 @@ class JointWrites:
         return True
 
     def forget(self, writer: OwnerId) -> None:
-        """Discard the partly written blocks of a rank that is released without committing its part, if it has any."""
+        """Abandon the unfinished write, if any, of a rank that gives up its blocks without having committed its shard."""
         if (write := self._by_writer.get(writer)) is not None:
             self._end(write)
 

@@ -1,4 +1,8 @@
-"""Applies the grant state machine's commands to the block pool and the write windows, and tracks quarantines and deadlocks."""
+"""Carries out the decisions of the state machine for grants, which are peers' time-limited rights to write given blocks.
+
+It opens and closes memory for peers' writes, keeps a failed grant's blocks from reuse (in quarantine) until no write can land,
+and breaks allocation deadlocks.
+"""
 
 from __future__ import annotations
 
@@ -25,22 +29,23 @@ __all__ = ["DEADLOCK_SECONDS", "DeadlockDetector", "GrantLedger", "GrantNumbers"
 
 log = logging.getLogger(__name__)
 
-# Number of failed grants whose errors are kept for callers that await them late.
+# Number of failed incoming transfers whose errors are kept for callers that await them late.
 _MAX_FAILURES = 1024
 
 DEADLOCK_SECONDS = 2.0
-"""Minimum wait before a deadlock is assumed. Shorter waits are usually ordinary queueing."""
+"""How long an allocation must keep failing before a deadlock is assumed. Shorter waits are usually ordinary queueing."""
 _LONG_SECONDS = 3 * DEADLOCK_SECONDS
 _ABANDONED_SECONDS = 1.0
 
 
 class DeadlockDetector:
-    """Breaks allocation deadlocks between nodes that both prefill and decode, by how long each owner has been failing.
+    """Detects allocation deadlocks between nodes that both prefill and decode, from how long an allocation keeps failing.
 
-    A node can hold a grant for a prefill that waits for blocks on another node, which in turn holds a grant for a prefill waiting
-    here. One grant is then revoked and its request retried. All nodes preempt the request with the greater ID, so every cycle
-    loses a member but never all of them (wound-wait; Rosenkrantz, Stearns and Lewis, 1978). IDs do not reflect the order of an
-    engine's own queue, so after a longer wait any grant may be revoked.
+    A *grant* reserves blocks for the KV that a peer will send. A node can hold a grant for a prefill that waits for blocks on
+    another node, which in turn holds a grant for a prefill waiting here. One grant is then revoked and its request retried. All
+    nodes preempt the request with the greater ID, so every cycle loses a member but never all of them (wound-wait; Rosenkrantz,
+    Stearns and Lewis, 1978). IDs do not reflect the order of an engine's own queue, so after a longer wait any grant may be
+    revoked.
     """
 
     def __init__(self) -> None:
@@ -48,9 +53,10 @@ class DeadlockDetector:
         """The times of each owner's first and latest failed allocation."""
 
     def refused(self, owner: OwnerId, blocks: int, waiting: Sequence[Grant], usable: int, now: float) -> Grant | None:
-        """Record a failed allocation of ``blocks`` blocks, and return the grant to revoke, if any.
+        """Record a failed allocation of ``blocks`` blocks, and return the incoming transfer (grant) to preempt, if any.
 
-        ``waiting`` are the grants that have received no write, and ``usable`` is the pool's usable capacity.
+        ``waiting`` are the grants that hold blocks but have received no data, and ``usable`` is the pool's usable capacity in
+        blocks.
         """
         self._failures = {other: times for other, times in self._failures.items() if now - times[1] <= _ABANDONED_SECONDS}
         since, _ = self._failures.get(owner, (now, now))
@@ -75,7 +81,9 @@ class _Quarantine:
 
 
 class Quarantines:
-    """The quarantine records of one store, by owner. Use it under the store's lock.
+    """Records and logs, by owner, the blocks that are kept from reuse (quarantined) because another process may access them.
+
+    Use it under the block store's lock.
 
     Most quarantines end within the same locked section because no write was in flight. Those are not logged.
     """
@@ -97,7 +105,7 @@ class Quarantines:
         log.info("blocks left quarantine: %s", logs.shown(owner=owner, blocks=ended.blocks, seconds=seconds, why=ended.why))
 
     def log_new(self) -> None:
-        """Log the new quarantines that are still in effect."""
+        """Log the blocks that were withheld from reuse (quarantined) since the last call, unless they are free again."""
         for owner in self._unlogged:
             entered = self._all[owner]
             log.info("blocks entered quarantine: %s", logs.shown(owner=owner, blocks=entered.blocks, why=entered.why))
@@ -110,7 +118,10 @@ class Quarantines:
 
 
 class GrantNumbers:
-    """Generates grant IDs and epochs. The random start makes collisions with an earlier incarnation unlikely."""
+    """Generates the ID and epoch that identify each incoming transfer (grant).
+
+    Both start at random, so that a late write that was meant for an earlier sidecar process is unlikely to match.
+    """
 
     def __init__(self, random: Random) -> None:
         self._grant = random.getrandbits(63)
@@ -124,7 +135,9 @@ class GrantNumbers:
 
 @dataclass(slots=True)
 class GrantLedger:
-    """Keeps grants, their blocks and their windows consistent. Use it under the store's lock.
+    """Keeps grants consistent with their blocks and with the byte ranges that are open for peers' writes.
+
+    A grant is a peer's time-limited right to write given blocks. Use this class under the block store's lock.
 
     Attributes:
         on_checked: Called outside the lock with the checksums of a grant's received pages.
@@ -157,7 +170,10 @@ class GrantLedger:
     def create(
         self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
     ) -> tuple[Grant, list[GrantId]]:
-        """Open a grant on blocks that the request already holds. Also return the grants to notify."""
+        """Allow a peer to write blocks that the request already holds.
+
+        Return that new grant, and the IDs of the grants whose waiters the caller must wake.
+        """
         number, epoch = self.numbers.next()
         grant = Grant(number, epoch, request, blocks, tokens, cached_tokens, every)
         owner = decode_owner(request)
@@ -174,13 +190,19 @@ class GrantLedger:
         self.quarantines.leave(owner, self.clock.now())
 
     def apply(self, commands: Iterable[Command]) -> list[GrantId]:
-        """Execute the grant table's commands, and return the grants to notify after the lock is released."""
+        """Execute the commands of the state machine for incoming transfers (grants).
+
+        Return the IDs of the grants whose waiters the caller must wake after it has released the store's lock.
+        """
         changed = self._execute(commands)
         self.quarantines.log_new()
         return changed
 
     def _execute(self, commands: Iterable[Command]) -> list[GrantId]:
-        """Execute commands. A failed grant's blocks stay in quarantine until no write can reach them."""
+        """Execute state machine commands, and return the IDs of the incoming transfers whose state has changed.
+
+        A failed transfer's blocks are kept from reuse until no write can reach them.
+        """
         changed = []
         for command in commands:
             if isinstance(command, OpenWindow):
@@ -212,14 +234,17 @@ class GrantLedger:
                 running.advance_tokens(end_token)
 
     def _get_running(self, grant: Grant, source: Layout | None) -> RunningChecksums | None:
-        """Return a writer's running checksums, which begin on first use, or None if they cannot be computed in steps."""
+        """Return the incremental checksums of the pages that one sending rank writes, and start them on first use.
+
+        Return None if they cannot be computed incrementally.
+        """
         writers = self.running.setdefault(grant.grant, {})
         if source not in writers:
             writers[source] = begin_checksums(self.checks, self.layout, grant.blocks, narrow_target(self.layout, source), grant)
         return writers[source]
 
     def _check_pages(self, grant: Grant, source: Layout | None) -> None:
-        """Arrange for ``on_checked`` to receive the checksums of a writer's pages."""
+        """Schedule the checksums of the pages received from one sending rank. The callback ``on_checked`` gets the result."""
         assert self.checks is not None  # noqa: S101 - otherwise no grant requests checksums
         on_done = partial(self.on_checked, grant, source)
         if running := self._get_running(grant, source):
@@ -228,7 +253,10 @@ class GrantLedger:
             self.checks.start(grant.blocks, narrow_target(self.layout, source), grant, on_done)
 
     def require_room_to_prefill(self, owner: OwnerId, blocks: int) -> None:
-        """Limit open grants to half of the pool. Two pools full of grants would block each other's prefills."""
+        """Raise OutOfBlocksError if several incoming transfers would together reserve more than half of the pool.
+
+        Two nodes whose pools were fully reserved for each other's KV would have no blocks left to prefill it.
+        """
         waiting = sum(len(grant.blocks) for grant in self.unadopted.values())
         limit = self.layout.blocks // 2
         if waiting and waiting + blocks > limit:
@@ -239,7 +267,10 @@ class GrantLedger:
             )
 
     def break_deadlock(self, owner: OwnerId, blocks: int, now: float) -> list[GrantId]:
-        """Record a failed allocation, and revoke a grant if it appears deadlocked. Return the grants to notify."""
+        """Record a failed allocation and, if it appears deadlocked, preempt an incoming transfer that has received no data.
+
+        Return the IDs of the transfers whose waiters the caller must wake.
+        """
         waiting = [grant for grant in self.unadopted.values() if self.grants.is_untouched(grant.grant, grant.epoch)]
         victim = self.deadlocks.refused(owner, blocks, waiting, self.pool.usable, now)
         if victim is None:

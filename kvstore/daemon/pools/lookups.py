@@ -29,7 +29,7 @@ _MAX_CHAIN_BYTES = 8 << 20
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
-_EVENTS_PER_STEP = 1024  # Applying this many journal events blocks the event loop for about 1 ms.
+_EVENTS_PER_STEP = 1024  # Processing this many of the pool's store and evict events blocks the event loop for about 1 ms.
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
@@ -39,7 +39,8 @@ _VLLM_INTERNAL_ID = re.compile(r"([^-_]+[-_].+)-[0-9a-f]{8}(#\d+)?")
 
 @dataclass(slots=True)
 class _Use:
-    blocks: Counter[MissReason | None] = field(default_factory=Counter)  # Blocks are counted by miss reason, and hits under None.
+    # The number of looked-up blocks for each miss reason. The key None counts the hits.
+    blocks: Counter[MissReason | None] = field(default_factory=Counter)
     sent_bytes: int = 0
 
 
@@ -94,7 +95,10 @@ class Lookups:
             use.blocks[part.missed] += part.blocks
 
     def count_reuse(self, request: Acquire, acquired: Acquired) -> None:
-        """Count a prompt that an engine is about to prefill. Clients' leases are left out, because they repeat for each rank."""
+        """Add a prompt that an engine is about to prefill to the counts of prompt blocks and of hits by tier.
+
+        Clients' Lease calls are not counted, because each rank repeats them for the same prompt.
+        """
         if is_probe(request_of(request.owner)):
             return
         self.num_prompt_blocks += len(request.keys)
@@ -102,17 +106,20 @@ class Lookups:
             self.num_hit_blocks[source] += num_blocks
 
     def sent(self, request: RequestId, namespace: Namespace, nbytes: int) -> None:
-        """Count bytes sent to a peer for a namespace. Probes are excluded."""
+        """Count bytes sent to a peer for a namespace. The router's test requests (probes) are excluded."""
         if not is_probe(request):
             self._touch(namespace).sent_bytes += nbytes
 
     def note_write(self, request: RequestId, namespace: Namespace) -> None:
-        """List a tenant that stores blocks, even if it never looks them up."""
+        """Make a tenant that stores blocks appear in the usage statistics, even if it never looks any up."""
         if namespace and not is_probe(request):
             self._touch(namespace)
 
     def of(self, request: str) -> tuple[Lookup, ...]:
-        """Return the lookups of one attempt, or of all attempts of a request, oldest first."""
+        """Return the recent cache lookups of a request, oldest first.
+
+        The ID ``request`` may name one of the router's attempts to serve a request, or the request with all its attempts.
+        """
         now = self._clock.now()
         return tuple(
             replace(lookup, age_seconds=now - when) for when, lookup in self._recent if _belongs_to(lookup.request, request)
@@ -130,7 +137,7 @@ class Lookups:
         return tuple(self._summarize(namespace, use) for namespace, use in {**unused, **self._uses}.items())
 
     async def run(self) -> None:
-        """Poll the pool's journal to timestamp evictions, until cancelled."""
+        """Poll the pool's log of stored and evicted blocks until cancelled, so that a miss can say when its block was evicted."""
         while True:
             num_events = self._apply_journal(self._store) if self._store is not None else 0
             if num_events == _EVENTS_PER_STEP:
@@ -164,9 +171,10 @@ class Lookups:
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
     def _apply_journal(self, store: Store) -> int:
-        """Apply the pool's next journal events to the record of miss causes, and return their number.
+        """Update the record of miss causes from the pool's next store and evict events, and return their number.
 
-        If the journal has overflowed, skip to its end and report a full batch.
+        If the pool's event log has overflowed, skip to its end and return the maximum batch size, so that the caller polls again
+        at once.
         """
         columns = store.ask(lambda pool, _: pool.tree.journal.read_columns(self._position, _EVENTS_PER_STEP))
         if columns is None:
@@ -183,7 +191,8 @@ def _belongs_to(recorded: str, request: str) -> bool:
     """Return whether the ID ``recorded`` is ``request``, one of its attempts, or vLLM's internal ID for it."""
     if request in (recorded, recorded.rpartition("-")[0]):
         return True
-    # /admin may show the decode instance's ID, whose random part differs from the prefill instance's.
+    # Ignore the random suffix that vLLM adds to a request ID. The router's /admin API may show the decode instance's ID, whose
+    # suffix differs from the prefill instance's.
     ours = _VLLM_INTERNAL_ID.fullmatch(recorded)
     theirs = _VLLM_INTERNAL_ID.fullmatch(request)
     if ours and theirs and ours[1] == theirs[1]:

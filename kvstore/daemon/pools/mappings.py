@@ -1,4 +1,4 @@
-"""Tracks which members of a cache pool can still access its arena, through the locks of ``arena_locks``."""
+"""Tracks which engines can still access a cache pool's shared memory (arena), from the file locks that they hold on it."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ _TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)
 
 
 class Mappings:
-    """Tracks which engines (members) of a shared pool may still have its arena mapped. Event loop only.
+    """Tracks which engines (members) of a shared pool may still have its memory mapped. Event loop only.
 
-    A worker of an earlier release never says which lock is its own, so the lock counts for every member that was waiting for the
-    arena when it was taken.
+    Each worker gets a descriptor of the memory with a numbered file lock, and replaces that lock with one that identifies its
+    engine. A worker of an earlier release does not, so its lock counts for every engine that was waiting for a descriptor when
+    the lock was taken.
     """
 
     def __init__(self) -> None:
         self._arena: Arena | None = None
         self._numbers = count(arena_locks.FIRST_UNCLAIMED)
-        # For each lock on the arena that no worker has claimed, the engines that may hold it.
+        # Maps each file lock on the pool's memory whose holder has not identified itself to the engines that may hold it.
         self._unclaimed: dict[int, frozenset[int]] = {}
         self._waiting: set[int] = set()
-        self._num_expected = 0  # Counts the workers that have attached, but have not requested the arena yet.
+        self._num_expected = 0  # Counts the workers that have attached, but have not requested the pool's memory descriptor yet.
 
     def expect(self, membership: int) -> None:
-        """Record that a worker has attached, and will request the arena once."""
+        """Record that a worker has attached, and will request the descriptor of the pool's shared memory once."""
         self._waiting.add(membership)
         self._num_expected += 1
 
@@ -45,7 +46,10 @@ class Mappings:
 
     @contextmanager
     def open(self, arena: Arena) -> Iterator[int]:
-        """Yield the descriptor of ``arena`` that the next worker gets. Raises OSError if this process lacks resources."""
+        """Yield a descriptor of the pool's shared memory for the next worker, with a file lock that shows while it is in use.
+
+        Raises OSError if this process lacks resources.
+        """
         number = next(self._numbers)
         try:
             fd = arena_locks.open_locked(arena.fd, number)
@@ -67,9 +71,10 @@ class Mappings:
             os.close(fd)
 
     def is_mapped(self, membership: int) -> bool:
-        """Return whether a worker of this member may still access the arena."""
+        """Return whether a worker of the engine with the number ``membership`` may still access the pool's shared memory."""
         numbers = [number for number, members in self._unclaimed.items() if membership in members]
-        # Check the unclaimed locks first. A worker takes its new lock before it drops the old one, so this order misses neither.
+        # Check the anonymous file locks before the engine's own. A worker takes its engine's lock before it drops the anonymous
+        # one, so this order cannot miss both.
         return any(map(self._is_locked, (*numbers, membership)))
 
     def _is_locked(self, number: int) -> bool:

@@ -1,8 +1,9 @@
 """Attaches the workers of a cache pool, and decides when the blocks of one that has left may be reused.
 
-Workers with an ``engine_id`` all join one session: the ranks of an engine, and the engines of a host. An engine's holds outlive
-each of its workers but not the last, because any of them may be copying. A worker that was frozen until its session ended goes on
-copying when it wakes, so those holds stay in quarantine until it has closed the arena or exited (invariant I1).
+Workers with an ``engine_id`` all join one session: the ranks of an engine, and the engines of a host. The blocks that an engine
+holds stay reserved until its last worker leaves, because any of them may be copying. A worker that was frozen until its session
+ended goes on copying when it wakes, so those blocks are kept from reuse until it has closed the pool's shared memory or exited
+(invariant I1).
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class _Engine:
 
 
 class Members:
-    """The engines that use ``node``. ``release`` frees the blocks of an owner whose engine has left. Event loop only."""
+    """Tracks the engines that share the cache pool ``node``.
+
+    ``release`` frees the blocks of an owner whose engine has left. Event loop only.
+    """
 
     def __init__(self, node: BasePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
@@ -41,17 +45,20 @@ class Members:
         self._engines: dict[str, _Engine] = {}
         self._shared: tuple[WorkerSession, Attached] | None = None
         self._joining = asyncio.Lock()
-        # Membership numbers start at random, so that a late call to a restarted sidecar cannot pass for a current engine's.
+        # Each engine that joins the pool gets a number. They start at random, so that a late call from before a restart of the
+        # sidecar cannot pass for a current engine's.
         self._numbers = count(1 + int(secrets.token_hex(4), 16))
-        # The quarantined holds of each engine that has left but may still map the arena, by membership number.
+        # Maps each engine that has left, but may still map the pool's memory, to the owners whose blocks cannot be reused until
+        # it stops.
         self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}
 
     @asynccontextmanager
     async def attached(self, worker: WorkerInfo) -> AsyncIterator[tuple[WorkerSession, Attached]]:
-        """Keep a worker attached. Without an ``engine_id``, it has the pool to itself.
+        """Keep a worker attached to the pool within this context. A worker without an ``engine_id`` has the pool to itself.
 
         Raises:
-            PeerUnavailableError: Workers with another format are attached, as during a weight update. The caller retries.
+            PeerUnavailableError: Workers with another model or layout are attached, as during a weight update. The caller
+                retries.
             KvferryError: See :meth:`BasePool.attach`.
         """
         self._lift_fences()
@@ -67,8 +74,8 @@ class Members:
             self._engines[worker.engine_id] = engine
         self._node.mappings.expect(engine.membership)
         try:
-            # Only a store worker's owner IDs contain its membership number. A prefill or decode worker gets its owner IDs from
-            # the router.
+            # Tell only a store's workers the number of their engine. They put it into the IDs under which they hold blocks,
+            # whereas a prefill or decode worker gets those IDs from the router.
             names_holds = worker.engine_id or worker.role is Role.STORE
             yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:
@@ -86,7 +93,7 @@ class Members:
             raise self._make_unavailable("the engine has detached from the store")
 
     async def run(self) -> None:
-        """Free the quarantined blocks of engines that can no longer access them, until cancelled."""
+        """Free the blocks of engines that have left, once their processes no longer map the pool. Runs until cancelled."""
         while await self._node.has_fences.wait():
             await asyncio.sleep(_POLL_SECONDS)
             self._lift_fences()
@@ -107,9 +114,9 @@ class Members:
             self._node.detach(session)
 
     def _is_of(self, owner: OwnerId, membership: int) -> bool:
-        """Return whether a hold belongs to an engine that has left.
+        """Return whether the blocks of ``owner`` belong to the departing engine with the number ``membership``.
 
-        The last engine to leave owns all holds that name no engine.
+        Requests' owner IDs that contain no engine's number are attributed to the last engine that leaves.
         """
         is_unnamed = owner in (prefill_owner(request_of(owner)), decode_owner(request_of(owner)))
         return membership_of(owner) == membership or (is_unnamed and not self._engines)

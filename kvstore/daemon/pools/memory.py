@@ -1,4 +1,7 @@
-"""A pool's arena, registered with the transports once and shared by all its generations, and its worker's device memory."""
+"""Allocates a pool's shared memory (arena), and registers it and the worker's GPU memory with the transports.
+
+The arena stays registered when the pool changes its model or layout.
+"""
 
 from __future__ import annotations
 
@@ -47,11 +50,11 @@ __all__ = ["DeviceMemory", "PoolMemory", "find_nodes"]
 
 log = logging.getLogger(__name__)
 
-_REGION = 0  # The arena is the pool's only registered memory region.
+_REGION = 0  # The pool's shared memory is its only registered region, and so has the index 0.
 
 
 class DeviceMemory(NamedTuple):
-    """The transfer objects of a KV cache that a worker has lent to the sidecar."""
+    """The sender, write permissions and receiver for a GPU KV cache that a worker has exported for GPUDirect RDMA."""
 
     engine: Engine
     grants: DeviceGrants
@@ -59,7 +62,9 @@ class DeviceMemory(NamedTuple):
 
 
 class PoolMemory:
-    """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop.
+    """Owns a pool's shared memory, the arena.
+
+    Construction and :meth:`grow` zero and pin all of it, so call them off the event loop.
 
     Args:
         nodes: The NUMA nodes to spread the arena over.
@@ -90,20 +95,20 @@ class PoolMemory:
 
     @property
     def ports(self) -> tuple[RdmaPort, ...]:
-        """The RDMA ports in use now. Unlike those of ``adapters``, they stay listed while the arena is replaced."""
+        """The RDMA ports that the pool uses. They stay listed while its memory is being replaced and is not registered."""
         return self._ports
 
     def place(self, pci_address: str) -> bool:
-        """Choose the NUMA node of a GPU for later arenas, and return whether :meth:`grow` must replace the current one."""
+        """Allocate the pool's memory on this GPU's NUMA node from now on, and return whether it must be reallocated."""
         self._wanted_nodes = find_nodes(pci_address) or self._wanted_nodes
         return self._needs_new_arena()
 
     def grow(self, nbytes: int) -> int:
-        """Make the arena at least ``nbytes`` large, and return its size. No generation may be open.
+        """Make the pool's memory (arena) at least ``nbytes`` large, and return its size. No block store may be open on it.
 
-        The old arena is released first, so that both need not fit at once. It is never resized or reused, because a frozen
-        process may still have it mapped. On failure, an arena of the old size is reserved again. If that fails too, call this
-        again before opening a generation.
+        The old arena is freed first, so that both need not fit at once. It is never resized or reused, because a frozen process
+        may still have it mapped. On failure, an arena of the old size is reserved again. If that fails too, call this again
+        before opening a block store.
         """
         old_bytes = self.arena.size
         if nbytes <= old_bytes and not self._needs_new_arena():
@@ -122,7 +127,7 @@ class PoolMemory:
     def open_generation(
         self, node: BasePool, layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]
     ) -> PoolGeneration:
-        """Create an empty store for ``node`` in the arena, with its sender and receiver."""
+        """Create an empty block store for one model and layout in the pool's memory, with its sender and receiver."""
         config = self._config
         regions = self._regions
         address = node.address
@@ -147,7 +152,8 @@ class PoolMemory:
     def require_rdma(self) -> None:
         """Raise ConfigError if no NIC could access device memory, now or once its port is up.
 
-        A rank that is refused because the kernel has no RDMA subsystem yet lends its cache again once there is one.
+        A rank that is refused because the kernel has no RDMA subsystem yet asks again to register its GPU cache once there is
+        one.
         """
         if not (self.adapters or (self.adapters.is_following and has_rdma_stack())):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
@@ -158,8 +164,9 @@ class PoolMemory:
     ) -> Iterator[DeviceMemory]:
         """Register a KV cache in dma-bufs, and yield its sender and receiver. Raises KvferryError if it cannot.
 
-        It has protection domains of its own, so its keys are useless on the arena's queue pairs. Leaving the context destroys
-        them with their queue pairs and registrations. Close the grants first.
+        It has protection domains of its own, so its rkeys are useless on the queue pairs of the pool's host memory. Leaving the
+        context destroys those domains with their queue pairs and registrations. Before that, the caller must close the result's
+        ``grants``, which fails its incoming transfers.
         """
         if not self.adapters.is_following:
             self.require_rdma()
@@ -219,7 +226,7 @@ class PoolMemory:
         )
 
     def _needs_new_arena(self) -> bool:
-        # Another NUMA placement needs a new arena, because pages that a NIC has pinned cannot migrate.
+        # Moving the pool to other NUMA nodes needs new memory, because pages that a NIC has pinned cannot migrate.
         return self.arena.fd < 0 or self._nodes != self._wanted_nodes
 
     def _allocate(self, nbytes: int) -> None:
@@ -263,11 +270,13 @@ def find_nodes(pci_address: str, *, is_shared: bool = False) -> tuple[NumaNode, 
 
 
 def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
-    """Register the arena with every usable RDMA port. Without one, transfers take the policy's other paths.
+    """Register the pool's memory with every usable RDMA port, or else only with the other transports of ``policy``.
 
-    If it has none, they fail until a port comes up. Raises KvferryError if a port is up already, but cannot be used.
+    If the policy allows only RDMA, transfers fail until a port comes up. In that case, a port that is already up but cannot be
+    used raises KvferryError.
     """
-    # Probing with the whole arena pins it twice. Do so only after a failure, to find the ports that fit the locked-memory limit.
+    # Test the RDMA ports with one page first, because testing with all of the pool's memory pins it twice. Do that only after a
+    # failure, to find the ports that fit the locked-memory limit.
     for sample in (arena.array[: mmap.PAGESIZE], arena.array):
         try:
             ports = allowed_ports(policy, sample, settings)

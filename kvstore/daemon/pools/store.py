@@ -1,6 +1,7 @@
 """Thread-safe access to a pool's blocks and grants for one model and layout, which is called a *generation*.
 
-One lock covers both. Nothing under it blocks or copies KV.
+A grant is a peer's time-limited right to write given blocks. One lock covers the blocks and the grants. Nothing under it blocks
+or copies KV.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Upper bound on a grant's lifetime, whatever timeout was requested.
+# The longest time for which a peer may write the blocks of one transfer, whatever timeout was requested.
 _MAX_GRANT_SECONDS = 3600.0
 
 
@@ -74,12 +75,15 @@ _EXPIRED = DeadlineExceededError("the hold expired while a peer may still be rea
 
 
 class Store:
-    """The blocks of one layout and fingerprint, located at the start of ``region``. Thread-safe.
+    """Allocates and caches a pool's blocks for one layout and model, at the start of the memory ``region``. Thread-safe.
+
+    It also tracks grants. A grant is a peer's time-limited right to write given blocks.
 
     Args:
         settled: Called outside the lock, on any thread, when a grant completes or fails and when a failed grant's blocks are
             freed. For a grant in :attr:`counted`, it is also called when pages arrive.
-        checks: Computes checksums, and is required for ``verify``. If given, probes are always fully verified.
+        checks: Computes checksums, and is required for ``verify``. If given, the router's test requests (probes) are always fully
+            verified.
         policy: The eviction policy.
         quotas: Maximum number of blocks per namespace.
 
@@ -114,13 +118,18 @@ class Store:
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self.counted: set[GrantId] = set()
-        """The grants whose waiters are notified each time that pages arrive, and not only when the transfer ends."""
-        # The holds of departed workers that may still access their blocks. The value says whether a peer may still read them too.
+        """The incoming transfers whose waiters are notified each time that pages arrive, and not only when the transfer ends."""
+        # The owners whose blocks cannot be reused, because a detached worker may still access them. Each maps to whether a peer
+        # may still read the blocks too.
         self._fences: dict[OwnerId, bool] = {}
-        # The start time of each hold that began before an erase of its namespace. Its blocks are never cached.
+        # The owners that acquired blocks before an erase of their namespace, each with the time of acquisition. Those blocks are
+        # never cached.
         self._void: dict[OwnerId, float] = {}
         self.copied_at = np.zeros(layout.blocks)
-        """When each block was last filled from a tier or a peer. Its content may then be older than its ``stored_at``."""
+        """When each block was last copied in from a lower tier or a peer.
+
+        Such a block's content may predate an erase even if the block was cached after it.
+        """
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
@@ -135,7 +144,10 @@ class Store:
         *,
         replaces: OwnerId | None = None,
     ) -> Acquired:
-        """Allocate blocks without a deadline, reusing the cached prefix. Repeated failures may preempt a deadlocked grant."""
+        """Allocate blocks without a deadline, reusing the cached prefix.
+
+        Repeated failures may preempt an incoming transfer that appears deadlocked.
+        """
         done: list[GrantId] = []
         try:
             with self._lock:
@@ -175,7 +187,8 @@ class Store:
     def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
         """Keep the owners that acquired blocks before an erase from adding those blocks to the cache.
 
-        ``is_erased`` gets a hold's namespace and start.
+        ``is_erased`` gets an owner's namespace and the time at which it acquired its blocks, and returns whether an erase has
+        followed.
         """
         with self._lock:
             starts = {owner: self._pool.held_since(owner) for owner in self._pool.owners()}
@@ -186,9 +199,10 @@ class Store:
             return any(map(self._is_void, self._void))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Release the owner's blocks, or revoke its grant if not yet adopted. Quarantined blocks stay in quarantine.
+        """Release the owner's blocks, or revoke the incoming transfer into them if the owner has not taken them over yet.
 
-        ``wanted`` is passed to :meth:`BlockPool.release`.
+        Blocks that another process may still access stay reserved. ``wanted`` says that a request is about to acquire the blocks,
+        which defers the enforcement of quotas until then.
         """
         with self._lock:
             self._pool.pass_time(self._clock.now())
@@ -208,7 +222,10 @@ class Store:
             return self._pool.is_quarantined(owner)
 
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Return the owner's blocks, or none if they are quarantined. Raises StaleGrantError before its grant is adopted."""
+        """Return the owner's blocks, or an empty tuple if they are reserved only because another process may access them.
+
+        Raises StaleGrantError if they belong to an incoming transfer that the owner has not awaited yet.
+        """
         with self._lock:
             self._ledger.require_adopted(owner)
             return () if self._pool.is_quarantined(owner) else self._pool.blocks_of(owner)
@@ -219,7 +236,7 @@ class Store:
             return self._pool.namespace_of(owner)
 
     def quarantine(self, owner: OwnerId, why: KvferryError) -> None:
-        """Quarantine the owner's blocks, if it has any, because a peer may still read them."""
+        """Keep the owner's blocks, if it has any, from being reused, because a peer may still read them."""
         with self._lock:
             if owner in self._fences:
                 self._fences[owner] = True
@@ -228,7 +245,7 @@ class Store:
                 self._ledger.quarantines.log_new()
 
     def release_quarantine(self, owner: OwnerId) -> None:
-        """Free the owner's quarantined blocks, if any, once no peer can read them."""
+        """Free the owner's blocks that were kept from reuse for a peer. Call this once the peer can no longer read them."""
         with self._lock:
             if owner in self._fences:
                 self._fences[owner] = False
@@ -236,7 +253,10 @@ class Store:
                 self._ledger.leave_quarantine(owner)
 
     def fence(self, owner: OwnerId, why: KvferryError) -> bool:
-        """Quarantine the blocks of a worker that has left, until :meth:`lift_fence`. Return False if it was not using them."""
+        """Keep an owner's blocks from reuse until :meth:`lift_fence`, because a detached worker may still access them.
+
+        Return False, and do nothing, if the worker was not using them.
+        """
         with self._lock:
             if owner in self._ledger.unadopted or self._pool.is_quarantined(owner):
                 return False
@@ -256,7 +276,7 @@ class Store:
         return self.ask(lambda pool, _: pool.evict(keys) + pool.unlink(keys, self._fences))
 
     def worker_left(self, error: KvferryError) -> None:
-        """Fail all open grants with ``error`` and release all blocks that are not quarantined."""
+        """Fail all incoming transfers with ``error``, and release all blocks that no other process can still access."""
         with self._lock:
             done = []
             for grant in list(self._ledger.unadopted.values()):
@@ -276,17 +296,17 @@ class Store:
 
     @property
     def position(self) -> int:
-        """The current position of the pool's journal."""
+        """The current position in the pool's journal, its log of stored and evicted blocks."""
         with self._lock:
             return self._pool.position
 
     def changes(self, position: int) -> Changes:
-        """Return the journal entries after ``position``."""
+        """Return the blocks that were stored and evicted after ``position`` in the pool's event log."""
         with self._lock:
             return self._pool.changes(position)
 
     def read_changes(self, position: int, max_events: int) -> Changes:
-        """Return the next batch of :meth:`changes`."""
+        """Return the next batch of store and evict events after ``position`` in the pool's event log."""
         with self._lock:
             return self._pool.read_changes(position, max_events)
 
@@ -320,7 +340,10 @@ class Store:
         counts: bool = True,
         extends: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Lease the cached prefix of ``keys`` for ``seconds``. ``counts`` makes it a use for the eviction policy."""
+        """Protect the cached prefix of ``keys`` from eviction for ``seconds``, and return its blocks.
+
+        If ``counts`` is set, the eviction policy counts this as a use of the blocks.
+        """
         with self._lock:
             now = self._clock.now()
             return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts, extends=extends)
@@ -369,7 +392,10 @@ class Store:
         return grant
 
     def receive(self, request: Receive) -> Grant:
-        """Open a grant on engine-allocated blocks. Raises ProtocolError if they are invalid or already held."""
+        """Allow a peer to write blocks that the engine has allocated, and return that grant.
+
+        Raises ProtocolError if the blocks are invalid or already held.
+        """
         require_whole_blocks(self.layout, request)
         size = self.layout.block_tokens
         blocks = request.blocks
@@ -385,16 +411,18 @@ class Store:
                 raise refuse_receive(request, f"{error.what}: {error.why}") from None
             try:
                 return self._ledger.create(request.request, blocks, request.tokens, cached, deadline, every)[0]
-            # The pool has accepted the writable blocks, so the grant table must have rejected the blocks of the cached prefix.
+            # The blocks to be written were validated above, so this error is about the block IDs of the cached prefix. Report it
+            # as the caller's mistake.
             except InternalError:
                 self._pool.release(owner)
                 why = f"it names a block twice, or one outside the pool of {self.layout.blocks}"
                 raise refuse_receive(request, why) from None
 
     def conclude(self, grant: Grant) -> bool:
-        """Release a completed grant's blocks to the engine that allocated them, or return False if a peer may still write them.
+        """Hand a completed incoming transfer's blocks back to the engine that allocated them, and return True.
 
-        Raises the grant's error if it failed, and StaleGrantError if it is unknown.
+        Return False if the peer may still write them. Raises the transfer's error if it failed, and StaleGrantError if it is
+        unknown.
         """
         with self._lock:
             if grant.grant in self._ledger.failures and self._pool.is_quarantined(decode_owner(grant.request)):
@@ -404,7 +432,7 @@ class Store:
             return owner is not None
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> bool:
-        """Revoke a grant. Return False if it has ended or is unknown."""
+        """Withdraw a peer's right to write, and fail its transfer. Return False if the transfer has ended or is unknown."""
         with self._lock:
             try:
                 done = self._ledger.apply(self._grants.revoke(grant, epoch, error))
@@ -414,18 +442,18 @@ class Store:
         return True
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...] | None:
-        """Pass a completed grant's blocks to the worker and return them, or return None if pages are missing.
+        """Pass a completed incoming transfer's blocks to the worker and return them, or return None if pages are missing.
 
-        Raises the grant's error if it failed, and StaleGrantError if it is unknown.
+        Raises the transfer's error if it failed, and StaleGrantError if it is unknown.
         """
         with self._lock:
             return None if (owner := self._adopt(grant, epoch)) is None else self._pool.bind(owner)
 
     @contextmanager
     def counting(self, grant: GrantId) -> Iterator[None]:
-        """Within this context, notify the waiter of ``grant`` each time that pages arrive.
+        """Within this context, wake the waiter of the incoming transfer ``grant`` each time that pages arrive.
 
-        Only one caller per grant may do so.
+        Contexts for the same transfer must not overlap, because the first to end stops the notifications.
         """
         self.counted.add(grant)
         try:
@@ -434,19 +462,22 @@ class Store:
             self.counted.discard(grant)
 
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
-        """Return the number of leading layers that are complete. Raises StaleGrantError if the grant has ended."""
+        """Return how many leading layers of an incoming transfer have arrived. Raises StaleGrantError if it has ended."""
         with self._lock:
             return self._grants.layers_in(grant, epoch)
 
     def find_usable_end(self, grant: GrantId) -> int:
-        """Return the token up to which an incomplete grant's pages may be copied before it is verified, or 0 if none may."""
+        """Return the token position up to which the engine may already copy the KV of an unfinished incoming transfer.
+
+        That KV has arrived, but its checksums are not verified yet. The result is 0 if nothing may be copied early.
+        """
         with self._lock:
             return self._grants.find_usable_end(grant)
 
     def expire(self, read: Collection[OwnerId] = ()) -> float | None:
-        """Reclaim expired grants and holds, and return the seconds until the next deadline, or None.
+        """Free the blocks of expired incoming transfers and leases, and return the seconds until the next deadline, or None.
 
-        Peers are still reading the blocks of the owners in ``read``, so those blocks enter quarantine.
+        Peers are still reading the blocks of the owners in ``read``, so those blocks are kept from reuse instead.
         """
         with self._lock:
             now = self._clock.now()
@@ -465,7 +496,7 @@ class Store:
     # that have ended are ignored.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
-        """Record a completed write."""
+        """Record that a peer has written the pages ``span`` of the incoming transfer ``grant``."""
         with self._lock:
             if commands := self._grants.arrived(grant, epoch, span, nbytes, self._clock.now(), source):
                 done = self._ledger.apply(commands)
@@ -479,21 +510,21 @@ class Store:
     def vouched(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
     ) -> None:
-        """Record the writer's checksums. None means that it does not support them."""
+        """Record the checksums that the sender computed for an incoming transfer. None means that it does not support them."""
         with self._lock:
             done = self._ledger.apply(self._grants.vouched(grant, epoch, checksums, writer, self._clock.now(), source))
         self._notify(done)
         self._finish_checksums()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """Record that no write to the grant's closed window is still in flight."""
+        """Record that no write is in flight any more for an incoming transfer whose memory was closed to the peer."""
         with self._lock:
             done = self._ledger.apply(self._grants.quiet(grant, epoch))
         self._notify(done)
         self._finish_checksums()
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """Fail a grant whose writer aborted or disconnected."""
+        """Fail an incoming transfer whose sender has aborted or disconnected."""
         with self._lock:
             done = self._ledger.apply(self._grants.peer_failed(grant, epoch, error))
         self._notify(done)
@@ -525,7 +556,7 @@ class Store:
 
     def _adopt(self, grant: GrantId, epoch: Epoch) -> OwnerId | None:
         if (failure := self._ledger.failures.get(grant)) is not None:
-            # Raising the stored error would attach the callers' frames to it, and keep their variables alive.
+            # Raise a copy. Raising the stored error would attach the callers' frames to it, and keep their variables alive.
             raise copy.copy(failure) from failure.__cause__
         if self._grants.state(grant, epoch) is not GrantState.COMPLETE:
             return None
@@ -534,7 +565,7 @@ class Store:
         return owner
 
     def _placed(self, holding: Holding) -> Holding:
-        """Add the request's stage and grant, where known, to the status record of the blocks that it holds."""
+        """Return ``holding``, the status of one request's blocks, with the request's stage and incoming transfer if known."""
         owner = holding.owner
         grant = (
             self._ledger.unadopted[owner].grant if owner in self._ledger.unadopted else self._ledger.quarantines.grant_of(owner)
@@ -544,11 +575,17 @@ class Store:
         return replace(holding, stage=stages.get(owner) if grant is None else Stage.HANDOFF, grant=grant)
 
     def _get_checksum_interval(self, request: RequestId) -> int:
-        """Return the checksum interval in blocks for a request. Probes verify every block."""
+        """Return N such that every Nth received block of a request is verified, or 0 for none.
+
+        The router's test requests (probes) verify every block.
+        """
         return 1 if self._checks is not None and is_probe(request) else self._checksum_every
 
     def _finish_checksums(self) -> None:
-        """Verify the grants whose last write has ended. Hashing holds no lock, and a grant may end in the meantime."""
+        """Verify the checksums of the incoming transfers whose last write has ended.
+
+        Hashing runs outside the lock, so a transfer may end in the meantime.
+        """
         if not self._ledger.due:
             return
         with self._lock:
@@ -570,7 +607,10 @@ class Store:
 
 
 def require_whole_blocks(layout: Layout, request: Receive) -> None:
-    """Raise ProtocolError unless the request's blocks fit its tokens, of which a prefix of whole blocks is cached."""
+    """Raise ProtocolError unless the request has exactly the blocks that its tokens need, and a valid cached prefix.
+
+    That prefix must end at a block boundary, and be shorter than the prompt.
+    """
     size = layout.block_tokens
     count = len(request.blocks)
     cached = request.cached_tokens
@@ -584,7 +624,9 @@ def refuse_receive(request: Receive, why: str) -> ProtocolError:
 
 @dataclass(frozen=True, slots=True)
 class PoolGeneration:
-    """The store and transfer objects for one layout and fingerprint. The pool keeps its arena ``regions`` across generations.
+    """A pool's block store, sender and receiver for one model and layout.
+
+    The registered memory, ``regions``, belongs to the pool and is reused for the next model or layout.
 
     If the daemon manages allocation, the generation outlives its worker, so a restarted worker finds its cached blocks.
     """
