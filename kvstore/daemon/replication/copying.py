@@ -1,7 +1,7 @@
 """Building blocks for copying cached blocks between nodes.
 
-The source leases the blocks. The destination opens a grant for those it lacks and caches them under the same keys. The transfer
-is an ordinary hand-off and has the same safety guarantees.
+The source protects the blocks from eviction with a lease. The destination allocates those that it lacks, lets the source write
+them, and caches them under the same keys. The transfer is an ordinary hand-off and has the same safety guarantees.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ _STATUS_SECONDS = 5.0
 
 
 def name_copy(kind: str, node: CachePool, number: int) -> RequestId:
-    """Return a request ID for a copy between peers. It names the pool, because a sidecar's pools share one incarnation."""
+    """Return a unique request ID for a copy between peers.
+
+    It includes the pool's name, because all pools of a sidecar share the random ID of its process.
+    """
     pool = node.control.partition("#")[2]
     return RequestId(f"{kind}-{node.address.incarnation}{pool}-{number}")
 
@@ -73,9 +76,12 @@ def receiving(
     *,
     is_source_current: bool = False,
 ) -> Iterator[Ticket]:
-    """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`CachePool.open_grant`.
+    """Allocate the blocks of ``keys`` that this pool lacks, and yield the ticket that lets a peer write them.
 
-    ``is_source_current`` is the result of :meth:`Gate.require_source`.
+    ``is_source_current`` says whether the records of deletes and erases were exchanged with that peer. If not, a value that may
+    be stale is dropped on arrival.
+
+    Raises the errors of :meth:`CachePool.open_grant`, such as OutOfBlocksError if the pool has no room.
     """
     store = node.generation.store
     tokens = len(keys) * node.generation.store.layout.block_tokens
@@ -90,13 +96,13 @@ def receiving(
 
 
 async def store_received(node: CachePool, grant: Grant, keys: Sequence[BlockKey]) -> None:
-    """Wait for the grant to complete and cache its blocks under ``keys``. Raises the grant's error if it fails."""
+    """Wait for an incoming transfer to complete, and cache its blocks under ``keys``. Raises its error if it fails."""
     blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
     node.generation.store.seal_copies(decode_owner(grant.request), blocks, keys)
 
 
 def count_missing(node: CachePool, ticket: Ticket) -> int:
-    """Return the number of blocks that the ticket's holder must write."""
+    """Return how many blocks of the incoming transfer ``ticket`` are not cached here, so that the peer must send them."""
     return (ticket.grant.tokens - ticket.grant.cached_tokens) // node.generation.store.layout.block_tokens
 
 
@@ -112,7 +118,7 @@ async def read(
 
 
 async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
-    """Return a peer's pool counts, or zeros if it does not respond."""
+    """Return the numbers of total, free and cached blocks in a peer's pool, or zeros if it does not respond."""
     with contextlib.suppress(KvferryError):
         async with rpc.connect(info.control) as channel:
             return (await rpc.call(channel, api.GET_STATUS, Empty(), _STATUS_SECONDS, str(info.address))).pool
@@ -122,7 +128,7 @@ async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
 async def _renew_lease(store: Store, owner: OwnerId) -> None:
     """Renew a lease until cancelled.
 
-    If this process stalls, the lease expires and blocks that a peer is still reading enter quarantine.
+    If this process stalls, the lease expires and blocks that a peer is still reading are kept from reuse until that read ends.
     """
     with contextlib.suppress(ProtocolError):
         while True:

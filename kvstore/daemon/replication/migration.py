@@ -37,19 +37,19 @@ log = logging.getLogger(__name__)
 _PREFIX_SECONDS = 60.0
 _POLL_SECONDS = 1.0
 _TRIES = 3
-_MAX_REFUSED = 8  # After a successor has rejected this many prefixes, the migration tries another node.
+_MAX_REFUSED = 8  # After the node that takes over the cache has rejected this many prefixes, the migration tries another node.
 _MAX_CANDIDATES = 8
 
 
 class Migration:
-    """The sending side of a migration.
+    """Sends a draining node's cached prefixes to another node.
 
     Attributes:
         successor: The node that receives the blocks.
         blocks: Number of blocks migrated.
         why: Why the migration stopped or could not start.
         moving: Whether blocks are waiting to be migrated.
-        lease: Owner of the lease on the blocks in flight.
+        lease: The owner ID under which the blocks in flight are protected from eviction.
     """
 
     def __init__(self, node: CachePool, directory: Directory, random: Random) -> None:
@@ -62,7 +62,7 @@ class Migration:
         self._directory = directory
         self._random = random
         self._moved: set[BlockKey] = set()  # The last key of each migrated prefix.
-        # For each successor, why it rejected each prefix, by the prefix's last key.
+        # For each target node, the prefixes that it has rejected. Each prefix's last key maps to the reason.
         self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}
         self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
         self._prompts = 0
@@ -70,7 +70,7 @@ class Migration:
     async def run(self) -> None:
         """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
         try:
-            _ = self._node.generation  # Reading the property raises if no worker is attached.
+            _ = self._node.generation  # Stop the migration if no worker is attached, in which case reading ``generation`` raises.
             for tries_left in reversed(range(_TRIES)):
                 if await self._try_successors():
                     return
@@ -101,7 +101,7 @@ class Migration:
         return False
 
     async def _candidates(self) -> list[tuple[NodeInfo, int]]:
-        """Return candidate successors with their block budgets, largest first.
+        """Return the nodes that could take over the cache, each with its budget of blocks, largest budget first.
 
         The budget is half of the candidate's free blocks, so that the migration does not flush its own cache.
         """
@@ -162,7 +162,9 @@ class Migration:
             namespace, stamp = self._node.gate.describe_chain(keys[0])
             wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS, namespace, stamp)
             async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
-                async for ticket in tickets:  # The successor sends one ticket, and ends the stream when it has cached the blocks.
+                # The target node sends one message that says where to write the blocks, and ends the stream when it has cached
+                # them.
+                async for ticket in tickets:
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
                     if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
                         # The deletes and erases that the successor has just sent show that this prefix must not be migrated.
@@ -178,7 +180,7 @@ class Migration:
 
 
 class MigrationReceiver:
-    """The receiving side of a migration."""
+    """Receives and caches the prefixes that a draining peer migrates to this pool."""
 
     def __init__(self, node: CachePool, directory: Directory) -> None:
         self._node = node
@@ -187,11 +189,11 @@ class MigrationReceiver:
         self._known: NodeInfo | None = None
 
     async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
-        """Yield a ticket for the missing blocks of a prefix, and return once they are cached.
+        """Yield the ticket that lets a draining peer write the missing blocks of a prefix, and return once they are cached.
 
         Raises:
             PeerUnavailableError: The source is not a compatible draining node.
-            KvferryError: The grant could not be opened, or failed.
+            KvferryError: The blocks could not be allocated, or the transfer failed.
         """
         gate = self._node.gate
         is_current = await gate.require_source(await self._require_draining(request.source), request.namespace)

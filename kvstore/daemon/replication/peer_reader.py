@@ -1,7 +1,7 @@
 """Reads cached prefixes from peers when that is faster than recomputing them.
 
-Directory entries can be stale. If a peer has evicted its stripe or is unreachable, another peer is tried. If none has it, the
-worker recomputes from that block on.
+Directory entries can be stale. If a peer has evicted the range of blocks that it is asked for, or is unreachable, another peer is
+tried. If none has it, the worker recomputes from that block on.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ _LISTING_SECONDS = 1.0
 _MAX_PEERS = 3
 # The maximum number of peer reads for one prompt. A peer that has evicted some blocks is asked again for the rest.
 _MAX_READS = 2 * _MAX_PEERS
-# Total time for all reads. It ends before the caller's timeout so that a slow peer can be identified.
+# The total time for all peer reads of one prompt. It ends before the restore's own timeout, so that the failure is attributed to
+# the slow peer.
 _MAX_SECONDS = RESTORE_SECONDS - 1.0
 # A read's timeout is this base latency plus its size at the lowest useful throughput.
 _BASE_SECONDS = 0.5
@@ -76,18 +77,19 @@ class StripedRead:
     namespace: Namespace
     asked: int = 0
     first_peer: NodeInfo | None = field(default=None, init=False)
-    # The received stripes, by the index of their first transferred block.
+    # The ranges of blocks received from peers, by the index of their first transferred block.
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
         """Keep a received range of blocks until it can be cached.
 
-        It starts at key ``first``, and ``there`` blocks were already cached. Closing ``held`` releases it.
+        The range starts at index ``first`` of the prefix, and ``there`` is the number of its leading blocks that were already
+        cached. Closing ``held`` releases its blocks.
         """
         self._parts[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
     def seal(self, stored: int) -> int:
-        """Cache the stripes that continue the first ``stored`` blocks without a gap, and return the new prefix length."""
+        """Cache the received ranges that follow the first ``stored`` blocks without a gap, and return the new prefix length."""
         while (stripe := self._parts.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
             first = stored
             stored = stripe.first + len(stripe.blocks)
@@ -96,13 +98,13 @@ class StripedRead:
         return stored
 
     def close(self) -> None:
-        """Release the stripes from last to first, so that the pool evicts suffixes before prefixes."""
+        """Release the received ranges of blocks from last to first, so that the pool evicts suffixes before prefixes."""
         for first in sorted(self._parts, reverse=True):
             self._parts[first].held.close()
 
 
 class PeerReader:
-    """The source of blocks for ``Restorer`` that reads from peers. Event loop only."""
+    """Fills a pool's cache misses by reading the blocks from other sidecars. Event loop only."""
 
     def __init__(self, node: CachePool, directory: Directory, channels: Channels, clock: Clock, random: Random) -> None:
         self._node = node
@@ -137,7 +139,8 @@ class PeerReader:
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
-        # A range of more than half the pool is too large for several concurrent grants, so it is read from one peer.
+        # Read a range of more than half the pool from a single peer, because it is too large to allocate for several transfers at
+        # once.
         pace = self._node.costs
         is_large = end - first > reading.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
@@ -150,7 +153,7 @@ class PeerReader:
                 group.create_task(self._read_stripe(reading, stripe, offers))
 
     async def _read_stripe(self, reading: StripedRead, stripe: Stripe, offers: Sequence[Offer]) -> None:
-        """Read a stripe from its peer, and fall back to the other ``offers`` if that fails."""
+        """Read a range of blocks from its assigned peer. If that fails, try the other peers in ``offers``."""
         started = self._clock.now()
         misses = self._node.lookups.misses
         if reading.until - started < _BASE_SECONDS or reading.asked >= _MAX_READS:
@@ -177,7 +180,10 @@ class PeerReader:
             await self._read_range(reading, stripe.first, stripe.end, others)
 
     async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
-        """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
+        """Read a range of blocks from a peer, and return how many of its leading blocks the peer has.
+
+        They are transferred only if the peer has all of them.
+        """
         node = self._node
         first = 0 if stripe.first == reading.stored else stripe.first
         keys = reading.keys[first : stripe.end]
@@ -191,9 +197,11 @@ class PeerReader:
             started = self._clock.now()
             report = None
             num_missing = count_missing(node, ticket)
-            if num_missing:  # A concurrent request may already have fetched all blocks of the stripe.
+            # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
+            if num_missing:
                 peer = stripe.peer
-                # Only the first stripe may come from disk, because a restore needs the preceding blocks.
+                # Only the peer that sends the first range may read it from its disk, because a restore needs the preceding
+                # blocks. Reporting no time saved keeps the other peers from trying.
                 saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)
@@ -236,7 +244,10 @@ class PeerReader:
         ]
 
     async def _refresh_listing(self, replicas: Collection[Replica], now: float) -> None:
-        """Refresh the cached node list if a holder is unknown or listed in another format, at most once per _LISTING_SECONDS."""
+        """Fetch the directory's node list again if a peer that has the blocks is missing from it, or has another layout there.
+
+        This happens at most once per _LISTING_SECONDS.
+        """
         others = [replica for replica in replicas if replica.address.node != self._node.address.node]
         if not others or now - self._listed_at <= _LISTING_SECONDS:
             return

@@ -35,9 +35,10 @@ __all__ = [
 
 # The minimum saving in time that justifies striping a read over one more peer. Each peer costs about 2 ms of overhead.
 _EXTRA_PEER_SECONDS = 0.005
-_TICKS = 1_000_000  # Stripes are planned in integer ticks, this many per second. Reading a block takes at least one tick.
+# A read is divided among peers in integer time units (ticks), this many per second. Reading a block takes at least one tick.
+_TICKS = 1_000_000
 
-# Number of reads that trigger a replica. A read from a busy source counts twice.
+# A prefix is copied to one more node once peers have read it this often. A read counts twice if this node was busy.
 _MIN_READS = 3
 # These limits bound the history in which hot prefixes are detected. Comparing a read with 32 others of 4,096 blocks takes 0.2 ms,
 # and their keys use 8 MB.
@@ -62,7 +63,9 @@ def successors(leaving: NodeInfo, listing: Iterable[NodeInfo]) -> list[NodeInfo]
 def rank_sources(
     reader: NodeInfo, replicas: Iterable[Replica], listing: Mapping[NodeAddress, NodeInfo]
 ) -> list[tuple[NodeInfo, int]]:
-    """Return (peer, number of blocks) for the replicas that ``reader`` can read, including nodes without a worker.
+    """Return (peer, number of blocks) for each peer in ``replicas`` whose copy of a prefix ``reader`` can read.
+
+    Peers without an attached worker are included, because they still serve their caches.
 
     Longer prefixes come first, then peers on the reader's host. The sort is stable.
     """
@@ -74,7 +77,10 @@ def rank_sources(
 def find_replica_targets(
     layout: Layout, fingerprint: Fingerprint, listing: Iterable[NodeInfo], have: Collection[NodeId]
 ) -> list[NodeInfo]:
-    """Return the compatible prefill and store nodes that could take a replica, excluding ``have`` and draining nodes."""
+    """Return the compatible prefill and store nodes that could take another copy of a prefix.
+
+    Draining nodes are excluded, and so are those in ``have``, which already hold it.
+    """
     return [
         info
         for info in listing
@@ -110,7 +116,9 @@ class Stripe:
 
 
 def plan_stripes(offers: Sequence[Offer], stored: int, computing: float, peers: int) -> tuple[Stripe, ...]:
-    """Return the consecutive stripes that minimize read time plus prefill time. Ties favor fewer peers, then earlier offers.
+    """Divide a prefix's missing blocks among peers, in consecutive ranges (stripes) that minimize read plus prefill time.
+
+    Ties favor fewer peers, and then those that come earlier in ``offers``.
 
     Args:
         stored: Number of leading blocks that are cached locally.
@@ -138,15 +146,15 @@ def plan_stripes(offers: Sequence[Offer], stored: int, computing: float, peers: 
 
 
 def _divide(offers: Sequence[Offer], stored: int, end: int) -> tuple[float, tuple[Stripe, ...]]:
-    """Return the shortest time in seconds to read blocks [stored, end), and the stripes that achieve it.
+    """Return the shortest time in seconds to read blocks [stored, end) from these peers in parallel, and each peer's range.
 
-    Peers with shorter prefixes get the earlier stripes.
+    Peers with shorter prefixes get the earlier ranges, because they lack the later blocks.
     """
     offers = sorted(offers, key=lambda offer: offer.blocks)
     paces = [(offer.blocks, max(1, round(offer.seconds * _TICKS))) for offer in offers]
 
     def ends(time: int) -> list[int]:
-        """Return the stripe boundaries that the peers reach within ``time`` ticks."""
+        """Return the boundaries of the consecutive block ranges that the peers can send within ``time`` microseconds."""
         at = [stored]
         for blocks, ticks in paces:
             at.append(min(at[-1] + time // ticks, blocks, end))
@@ -210,7 +218,7 @@ class _Read:
 
 
 class HotPrefixTracker:
-    """Tracks recent reads that have not yet triggered a replica. ``now`` is monotonic time in seconds.
+    """Detects the prefixes that peers read often enough to deserve another copy (replica). ``now`` is monotonic time in seconds.
 
     A reader caches what it reads, so one read shows no further demand. Repeated reads do: by several nodes, by one node that
     could not keep the prefix, or while the source is busy. Several such reads trigger one replica, so replication never moves
@@ -223,7 +231,7 @@ class HotPrefixTracker:
     def was_read(self, reader: NodeId, keys: Sequence[BlockKey], had: int, now: float, *, busy: bool) -> HotPrefix | None:
         """Record that ``reader`` fetched ``keys[had:]``, and return the longest prefix that became hot, if any.
 
-        A read counts towards a prefix if it transferred at least half of it.
+        A read counts towards a prefix only if the reader lacked at least half of that prefix.
         """
         while self._reads and now - self._reads[0].at >= IDLE_SECONDS:
             self._reads.popleft()
@@ -240,7 +248,10 @@ class HotPrefixTracker:
 
 
 def choose_replica_target(pools: Iterable[tuple[NodeInfo, PoolCounts]], blocks: int) -> NodeInfo | None:
-    """Return the node with the most empty or idle blocks, or None if a replica of ``blocks`` would crowd out its requests."""
+    """Return the node with the most empty or idle blocks, as the target for a copy of ``blocks`` blocks.
+
+    Return None if the copy would crowd out even that node's own requests.
+    """
     rooms = [(pool.free - pool.cached + pool.idle, info) for info, pool in pools]
     room, info = max(rooms, key=lambda each: each[0], default=(0, None))
     return info if room >= ROOM * blocks else None

@@ -1,4 +1,4 @@
-"""Serves remote reads by writing cached blocks into the reader's grant."""
+"""Serves other sidecars' reads of cached blocks, by writing them into the memory that the reader has reserved."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ _DISK_SHARE = 0.5
 
 
 class ReadServer:
-    """Serves ReadBlocks, and reports foreground reads to ``replicas``.
+    """Serves the ReadBlocks RPC, with which peers read cached blocks.
+
+    Reads for waiting requests are reported to ``replicas``, which copies hot prefixes to more nodes.
 
     Blocks are restored from ``disk`` if that is faster than the reader's prefill. Only one remote read uses the disk at a time,
     which bounds the delay for the local worker.
@@ -127,7 +129,10 @@ class ReadServer:
 
 
 class Relay:
-    """Pipelines a read from disk: sends the blocks of ``request`` as they are restored for ``owner``, within ``seconds``."""
+    """Sends a peer the blocks of ``request`` while they are still being read from disk.
+
+    ``owner`` holds the blocks, and ``seconds`` is the transfer's timeout.
+    """
 
     def __init__(
         self, node: CachePool, pool: PoolGeneration, owner: OwnerId, request: ReadBlocks, seconds: float, traffic: TrafficClass
@@ -143,7 +148,11 @@ class Relay:
         self._sending: asyncio.Task[HandoffReport] | None = None
 
     def on_progress(self, held: int, there: int) -> None:
-        """Report that ``there`` of the ``held`` blocks have been read from disk. Sending starts only if all are held."""
+        """Let the transfer send the blocks that the disk restore has completed so far.
+
+        ``held`` is the number of allocated blocks, and ``there`` the number of leading ones that are ready. Sending starts only
+        if all requested blocks are allocated.
+        """
         if there and not self._node.gate.may_lend(self._first_key):
             return
         if self._sending is None and held == self._num_blocks and self._node.store_or_none is self._pool.store:

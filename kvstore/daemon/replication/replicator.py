@@ -70,7 +70,7 @@ class Replicator:
         self._hot: asyncio.Queue[HotPrefix] = asyncio.Queue(1)
 
     def was_read(self, request: ReadBlocks, *, busy: bool) -> None:
-        """Record a foreground read by a peer, and queue the prefix if it became hot."""
+        """Record that a peer has read a prefix for a waiting request, and queue the prefix for replication if it became hot."""
         had = request.ticket.grant.cached_tokens // request.ticket.layout.block_tokens
         reader = request.ticket.target.node
         now = self._node.clock.now()
@@ -105,7 +105,8 @@ class Replicator:
         if info is None or wanted.node == here:
             others = ", ".join(sorted(listing.keys() - {here})) or "none"
             raise InvalidRequestError(f"there is no other node {wanted.node!r}", why=f"known nodes: {others}", field="node")
-        if info.worker is not None:  # A target without a worker cannot be checked here, and rejects the copy itself.
+        # A target without a worker announces no model or layout to check. It rejects the copy itself.
+        if info.worker is not None:
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
         whole = FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id, stamp)
@@ -197,7 +198,10 @@ class Fetcher:
             return num_missing
 
     def _make_room(self, request: FetchBlocks) -> None:
-        """Evict idle blocks until the request fits. Do not await between this and opening the grant."""
+        """Evict idle blocks until the request fits.
+
+        The caller must allocate the blocks without awaiting first, or another task could take the room.
+        """
         store = self._node.generation.store
         found = store.find(request.keys)
         num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
