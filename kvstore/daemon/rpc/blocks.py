@@ -140,7 +140,10 @@ class BlocksService:
         return blocks
 
     def _view_pool(self) -> tuple[BlockPool, float]:
-        """Return the pool and the time. Outside the lock, callers may look up blocks but not iterate over dictionaries."""
+        """Return the block allocator and the current time, for use outside the store's lock.
+
+        Callers may look up blocks, but must not iterate over its dictionaries, which other threads may change.
+        """
         return self._node.last_generation.store.ask(lambda pool, now: (pool, now))
 
     def _index(self) -> DiskIndex | None:

@@ -1,4 +1,4 @@
-"""The handlers that only a cache pool has."""
+"""The RPC handlers of a pool whose blocks the sidecar allocates and caches, such as a KV store."""
 
 from __future__ import annotations
 
@@ -60,13 +60,15 @@ from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, reque
 
 __all__ = ["CacheServices"]
 
-_MAX_PULL_SECONDS = 15.0  # The timeout of a read from a named source. It is longer than the source allows for one read.
+# The timeout of a read from a peer whose address the client has given. It is longer than that peer's own limit for serving a
+# read.
+_MAX_PULL_SECONDS = 15.0
 _ARENA_REGION = 0
 # The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
 _MAX_LISTED_HEADS = 1 << 15
 _LIST_NODES_SECONDS = 1.0
-# A lease that lacks room waits only for holds that are younger than this. Older holds may last indefinitely, or may be waiting
-# for that lease themselves.
+# A Lease call that lacks free blocks waits only for blocks that others have held for less than this. Blocks that have been held
+# for longer may never be freed, or their holders may be waiting for this very call.
 _LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 
@@ -131,7 +133,11 @@ class CacheServices:
         return [part.run() for part in parts if part is not None]
 
     def forget(self, owner: OwnerId) -> None:
-        """Cancel the restore, joint write and cost measurement of an owner that is being released, and note its retention."""
+        """Clean up after an owner that is releasing its blocks.
+
+        This cancels its restore, its write with other ranks and the timing of its prefill. If it has asked to retain its blocks,
+        they are protected on disk too.
+        """
         if self.keeper is not None:
             self.keeper.retain(owner)
         self._restorer.cancel(owner)
@@ -169,7 +175,8 @@ class CacheServices:
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
 
     async def _acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
-        # Check the allocation mode on each call, because a worker's call can arrive after another worker has replaced it.
+        # Check on each call that the sidecar allocates this pool's blocks. A late call can arrive after an engine that allocates
+        # them itself has replaced the caller.
         self._node.require_allocator(engine=False)
         await self._prefetcher.make_room(request.keys, request.blocks)
         request = self._avoid_erased(request)
@@ -200,18 +207,20 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        # This put need not be synced to disk: a client uses Seal for a value only after a delete, which has been saved.
+        # Do not wait for this put's record to reach a disk. A client stores a value with the Seal RPC only after deleting the old
+        # version, and that delete is already durable.
         if is_value:
             self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
-    # Clients that copy finished blocks do not feed the cost model: a copy would look like a fast prefill and disable peer reads.
+    # The following handlers serve clients that copy already computed blocks. They are not timed as prefills, because a copy would
+    # make recomputing look faster than any read from a peer.
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         """Serve Lease: restore and hold a cached prefix for reading.
 
-        The call connects to any source that its caller names, so serve it only on private sockets.
+        The call connects to any peer address that its caller names, so serve it only on private sockets.
         """
         node = self._node
         keys = request.keys
@@ -240,8 +249,8 @@ class CacheServices:
                 await self._pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = Named(request.names, request.shard_salts) if request.names else None
-            # An engine leases only tails (a hybrid model's window or state), and recomputes those rather than wait for a busy
-            # store.
+            # Do not wait for a busy store if ``after`` is set. The caller is then an engine that reads a hybrid model's sliding
+            # window or recurrent state, and would rather recompute it.
             held = await self._restorer.acquire(
                 wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
             )
@@ -251,7 +260,7 @@ class CacheServices:
             self._release(request.owner)
             return self._refuse_dead(keys[0])
         self._retain(request)
-        # The statistics are recorded after the response, while the client copies.
+        # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks.
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
@@ -317,8 +326,8 @@ class CacheServices:
         async with _limit_wait():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
-            # A put that replaces a value goes on despite a failed drive, so the working drives must have the record of this
-            # delete.
+            # Save the delete's record on the working drives before raising. A client that is replacing the value goes on with its
+            # put despite the failed drive.
             except PeerUnavailableError:
                 if storage is not None:
                     await storage.save()
@@ -330,14 +339,18 @@ class CacheServices:
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
-        # An empty delete waits for the disk to open, and fails unless all of its directories are in service.
+        # Delete nothing, only to wait for the disk to open. That fails if a disk directory is out of service, in which case the
+        # listing would be incomplete.
         await self._delete_blocks((), call)
         catalog = Catalog(node.last_generation.store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
         heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
         return ListedValues(tuple(heads), not heads and await self._may_have_peers())
 
     async def _may_have_peers(self) -> bool:
-        """Return whether another store pool may have blocks of this format. One without a worker does not announce its format."""
+        """Return whether another store pool may have blocks of this pool's model.
+
+        A pool without a worker counts, because its directory entry names no model.
+        """
         try:
             async with asyncio.timeout(_LIST_NODES_SECONDS):
                 nodes = await self._directory.nodes()
@@ -357,14 +370,16 @@ class CacheServices:
                 yield progress
 
     def _avoid_erased(self, request: Acquire) -> Acquire:
-        """Return the request, without its keys if they would find erased blocks that are still in use."""
+        """Return the request, with its keys removed if they would hit erased blocks that are still in use, so that it misses."""
         node = self._node
         return request if not node.order.floors or node.gate.clear(request.keys, request.namespace) else replace(request, keys=())
 
     def _delay_value_after_freeze(self, request: Lease, held: tuple[BlockId, ...] = ()) -> None:
-        """Release ``held`` and raise OverloadedError if a lease is for a value whose removal the sidecar may have missed.
+        """Make a client retry its read of a value while the sidecar is catching up after a pause, such as by SIGSTOP.
 
-        KV is never delayed. Earlier clients do not set ``whole_value``, so only the first held block tells their values from KV.
+        The sidecar may have missed the value's deletion, so this releases the blocks ``held`` and raises OverloadedError. Reads
+        of KV are never delayed. Clients of earlier releases do not set ``whole_value``, so their values are recognized by the
+        header in the first held block.
         """
         exchange = self._node.order.exchange
         if exchange is None or not exchange.was_frozen:
@@ -397,9 +412,11 @@ class CacheServices:
             self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
 
     async def _prepare_seal(self, request: Seal) -> bool:
-        """Validate a Seal or Commit, and return whether it stores a new value. If so, remove the value's earlier versions.
+        """Validate a Seal or Commit RPC, which caches written blocks, and return whether it stores a client's new value.
 
-        The caller must seal the blocks right afterwards, without awaiting anything.
+        If so, remove the value's earlier versions.
+
+        The caller must cache the blocks without awaiting anything first, or an earlier version could return in between.
         """
         # Validate the keys, because a single malformed one would make the directory reject this node's whole inventory.
         if set(map(len, request.keys)) - {KEY_BYTES}:
@@ -430,7 +447,11 @@ class CacheServices:
             self._add_tail(store, request.owner, after, len(store.blocks_of(request.owner)))
 
     def _add_tail(self, store: Store, owner: OwnerId, boundary: BlockKey, num_blocks: int) -> None:
-        """Record the owner's stored blocks as the tail at ``boundary``, and upload it once it has all of its ``num_blocks``."""
+        """Record the owner's cached blocks as the tail of the prefix that ends at the key ``boundary``.
+
+        A tail is the sliding-window KV or recurrent state that a hybrid model needs to resume at the end of a prefix. It is
+        uploaded to the object store once all of its ``num_blocks`` are cached.
+        """
         keys = store.ask(lambda pool, _: pool.keys_of(owner))
         store.ask(lambda pool, _: pool.add_tail(boundary, keys))
         if self._node.objects is not None and len(keys) == num_blocks:
@@ -438,9 +459,9 @@ class CacheServices:
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
-        """Link a leased tail (a hybrid model's window or state) to its prefix.
+        """If a Lease reads a hybrid model's sliding window or recurrent state, link those blocks to the prefix that they follow.
 
-        Restored blocks get the link when they are sealed, so that the disk records it.
+        Blocks that are restored within this context get the link as they are cached, so that the disk records it too.
         """
         store = self._node.generation.store
         keys = request.keys
@@ -456,7 +477,7 @@ class CacheServices:
         self._add_tail(store, request.owner, after, len(keys))
 
     async def _pull(self, request: Lease) -> None:
-        """Read and cache the missing blocks, if the source has all of them."""
+        """Read the request's missing blocks from the peer that it names, and cache them, if that peer has all of them."""
         node = self._node
         seconds = _MAX_PULL_SECONDS
         name = RequestId(f"pull-{request_of(request.owner)}")
@@ -469,7 +490,10 @@ class CacheServices:
 
 @asynccontextmanager
 async def _limit_wait() -> AsyncIterator[None]:
-    """Raise OverloadedError before the caller's timeout, which would end its session."""
+    """Limit the wait for a removal of blocks, and raise OverloadedError so that the client retries.
+
+    If the client's RPC timed out instead, that would end its session.
+    """
     try:
         async with asyncio.timeout(RESTORE_SECONDS):
             yield

@@ -30,7 +30,8 @@ T = TypeVar("T")
 
 _SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
 _DISK_SLICE = 512  # The number of lookups in the disk's index between yields to the event loop. Each takes microseconds.
-# A listing ranks at most this many prefixes on disk, the newest ones, and walks about this many blocks to rank them.
+# To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk, and visits about _MAX_MEASURED_BLOCKS blocks
+# to find their lengths.
 _MAX_DISK_ENDS = 1 << 14
 _MAX_MEASURED_BLOCKS = 1 << 18
 _DEFAULT_PROMPTS = 100
@@ -48,18 +49,21 @@ class Catalog:
         self._pool = pool
         self._memory = pool.stored()
         self._disk = disk or DiskIndex(0)
-        self._num_unranked = 0  # The number of prefixes on disk that a listing has counted without ranking them.
+        # The number of prefixes on disk that a listing skips to bound its cost, but still counts in its total.
+        self._num_unranked = 0
         # The length of the prefix that ends at each key, or NaN if an ancestor is missing.
         self._depths: dict[BlockKey, float] = {}
-        self._matches: set[BlockKey] = set()  # Blocks that match the key filter, or whose ancestor does.
+        # The blocks whose key, or an ancestor's key, starts with the hex digits that the listing filters by.
+        self._matches: set[BlockKey] = set()
 
     def get(self, key: BlockKey) -> Entry | None:
         return self._memory.get(key) or self._disk.get(key)
 
     async def resolve(self, digits: str, more: Collection[BlockKey] = ()) -> BlockKey | None:
-        """Return the key, stored or among ``more``, that starts with ``digits``. Raises InvalidRequestError if several do.
+        """Return the block key that starts with the hex ``digits``, among the stored keys and those in ``more``, or None.
 
-        A tail's key identifies no prefix.
+        Blocks of a hybrid model's sliding window or recurrent state are ignored, because their keys identify no prefix. Raises
+        InvalidRequestError if several keys match.
         """
         if full := prompts.parse_key(digits):
             return full if (self.get(full) or full in more) and not is_tail(full) else None
@@ -73,19 +77,22 @@ class Catalog:
         return prompts.named(found, digits)
 
     async def find_chain(self, digits: str) -> tuple[BlockKey, ...]:
-        """Return the keys of the prefix that :meth:`resolve` finds, or none unless it is fully stored."""
+        """Return all keys of the prefix whose last key starts with the hex ``digits``, or none unless it is fully stored."""
         chain, stop = self._walk(await self.resolve(digits), {})
         return tuple(reversed(chain)) if stop is None else ()
 
     async def find_evictable(self, digits: str) -> BlockKey | None:
-        """Return the first key of a prefix that no other prefix shares. Raises ConfigError if the prefix has a hard pin."""
+        """Return the key from which to evict the prefix named by ``digits``: its first block that no other prefix shares.
+
+        Raises ConfigError if the prefix has a hard pin, which forbids eviction.
+        """
         if (last := await self.resolve(digits)) is None:
             return None
         chain = {key: entry for key in self._walk(last, {})[0] if (entry := self.get(key))}
         return prompts.evictable(chain, last.hex(), self._count_children)
 
     async def find_extras(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the blocks of SGLang's extra pools (windows and states) for the pages ``firsts`` and their descendants.
+        """Return the keys of SGLang's sliding-window and recurrent-state blocks for the KV blocks ``firsts`` and descendants.
 
         ``firsts`` need not be stored.
         """
@@ -109,9 +116,10 @@ class Catalog:
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the window and state blocks in memory that only the prefixes through the keys ``firsts`` need.
+        """Return the sliding-window and recurrent-state blocks in memory that are useless once ``firsts`` are evicted.
 
-        A tail that continues the tail of an earlier boundary descends from that boundary, and not from its own.
+        Evicting descendants does not find them all: a window that continues a shorter prefix's window descends from that shorter
+        prefix.
         """
         tails = dict(self._pool.tree.tails) if firsts else {}
         boundaries = await self._select_descendants(firsts, list(tails))
@@ -121,7 +129,10 @@ class Catalog:
         return [key for each in boundaries for key in takewhile(lambda key: key not in needed, reversed(tails.get(each, ())))]
 
     async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
-        """Return a sorted page of one tenant's value keys: those after ``after`` that have ``marker`` and no parent block."""
+        """Return the first-block keys of one tenant's values: the lowest ``max_heads`` that sort after ``after``, in order.
+
+        ``marker`` is the bytes within a key that identify the tenant.
+        """
         found: list[BlockKey] = []
         async for keys in self.scan_heads(marker, after):
             last = found[-1] if len(found) == max_heads else None
@@ -130,7 +141,10 @@ class Catalog:
         return found
 
     async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
-        """Yield one tenant's value keys (those with ``marker``), once for each tier. It may skip keys before ``after``."""
+        """Yield the first-block keys of one tenant's values in batches. A key that is in memory and on disk appears twice.
+
+        ``marker`` is the bytes within a key that identify the tenant. Keys that sort before ``after`` may be skipped.
+        """
         for keys in self._pool.scan_keys():
             marked = (key for key in keys if get_marker(key) == marker)
             yield [key for key in marked if (entry := self.get(key)) is None or entry.parent is None]
@@ -140,7 +154,11 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])
 
     async def list_prompts(self, wanted: ListPrompts, now: float) -> StoredPrompts:
-        """List prefixes. Unless the filter or the order needs them, only the lengths of the returned ones are computed."""
+        """List the stored prefixes that match ``wanted``.
+
+        Finding a prefix's length walks all its blocks, so that is done only for the returned prefixes, unless the request filters
+        by key or sorts by size.
+        """
         ends = {key: entry for key in wanted.keys if (entry := self.get(key))} if wanted.keys else await self._find_ends(wanted)
         ranks: dict[BlockKey, tuple[float, ...]] = {}
         async for batch in _slice(list(ends.items())):
@@ -164,7 +182,7 @@ class Catalog:
         return StoredPrompts(tuple(listed), total)
 
     async def _find_ends(self, wanted: ListPrompts) -> dict[BlockKey, Entry]:
-        """Return the last block of each prefix that passes the filters, except for the key filter."""
+        """Return the last block of each prefix that passes the filters of ``wanted``. The caller applies the filter by key."""
         pool = self._pool
         ends = dict[BlockKey, Entry]()
 
@@ -240,7 +258,11 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return the key ``first``. For a block of a hybrid model's window or state, return its prefix's last key if known."""
+        """Return ``first`` if it is an ordinary KV block's key.
+
+        For a block of a hybrid model's sliding window or recurrent state, return the last key of the prefix that it belongs to,
+        or None if that is unknown.
+        """
         key: BlockKey | None = first
         passed: set[Block] = set()
         while key is not None and is_tail(key):
@@ -251,12 +273,15 @@ class Catalog:
         return key
 
     def _count_children(self, key: BlockKey) -> int:
-        """Return the number of blocks in either tier that extend a prefix."""
+        """Return the number of KV blocks, in memory or on disk, that directly follow the block ``key``."""
         on_disk = self._disk.num_children.get(key, 0) - self._disk.num_tails.get(key, 0)
         return on_disk + sum(child not in self._disk for child in prompts.list_extensions(self._pool, key))
 
     async def _measure(self, last: BlockKey, digits: str) -> float:
-        """Return the length of the prefix that ends at ``last``, and note which of its blocks match ``digits``."""
+        """Return the number of blocks in the prefix that ends at ``last``, or NaN if one is missing.
+
+        For the listing's key filter, also record each block whose key, or an ancestor's, starts with the hex ``digits``.
+        """
         chain, stop = self._walk(last, self._depths)
         depth = 0 if stop is None else self._depths.get(stop, math.nan)
         is_match = stop in self._matches
@@ -280,9 +305,9 @@ class Catalog:
         return set(compress(descends, descends.values()))
 
     def _walk(self, key: BlockKey | None, known: Mapping[BlockKey, float]) -> tuple[dict[BlockKey, None], BlockKey | None]:
-        """Follow parent links up to the root or to a known, missing or repeated key.
+        """Follow parent links from ``key`` until the prefix's start, or a key that is in ``known``, not stored or repeated.
 
-        Return the keys visited and that last key.
+        Return the keys visited, and the key that stopped the walk, which is None at the prefix's start.
         """
         chain: dict[BlockKey, None] = {}
         while key is not None and key not in known and key not in chain and (entry := self.get(key)):

@@ -1,7 +1,7 @@
-"""Passes requests for KV to the local engine's ranks, whether they come over a channel or as ConnectorService's RPCs.
+"""Passes peers' requests for KV to the local engine's ranks, whether they come over a persistent connection or by gRPC.
 
-A current rank posts its offers of KV to the sidecar, which serves them. A rank of an earlier release is called over gRPC instead,
-and its own calls are relayed.
+A rank of the current release tells the sidecar which prompts' KV it has, and the sidecar answers for it. A rank of an earlier
+release is called over gRPC instead, and its own calls are relayed to peers.
 """
 
 from __future__ import annotations
@@ -42,18 +42,24 @@ _DEFAULT_SECONDS = 30.0
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
-# These limits bound the history of hand-off results. A hand-off has one request for each rank and segment. The router asks for
-# its outcome as soon as it has ended.
+# These limits bound the history of hand-off results. A hand-off has one request for each rank and segment. A short history is
+# enough, because the router asks for the outcome as soon as a hand-off has ended.
 _MAX_REQUESTS = 16384
 _MAX_HANDOFFS = 4096
 _POLL_SECONDS = 0.01
 
 _Key = tuple[object, ...]
-"""Identifies one request within a hand-off: the sending rank and the reader, followed by the segment."""
+"""Identifies one request for KV within a hand-off.
+
+The first three items identify the sending and the receiving rank, and the last two the segment of the prompt.
+"""
 
 
 class Outcomes:
-    """The results of recent requests for KV, for GetHandoff. Event loop only, except for the replies of :meth:`track`."""
+    """Keeps the results of recent requests for KV, which routers read with the GetHandoff RPC.
+
+    Event loop only, except that the callbacks that :meth:`track` returns may run on any thread.
+    """
 
     def __init__(self) -> None:
         self._answers: dict[RequestId, dict[_Key, Answer | None]] = {}
@@ -61,7 +67,10 @@ class Outcomes:
         self._history: deque[tuple[RequestId, object]] = deque()
 
     def track(self, rank: int, request: Request, ticket: Ticket | None, reply: Reply) -> Reply:
-        """Wrap ``reply`` so that it also records the answer for GetHandoff. For a WATCH request, only a refusal is recorded."""
+        """Wrap the callback ``reply`` so that it also records the answer to a request for KV, for the GetHandoff RPC.
+
+        A WATCH request only follows the prefill's progress and moves no KV, so only its refusal is recorded.
+        """
         if ticket is None and (request.action is not Action.WATCH or not request.digest):
             return reply
         key = (
@@ -90,7 +99,7 @@ class Outcomes:
         return record
 
     async def get_handoff(self, name: RequestId, _: rpc.Call) -> HandoffReport:
-        """Wait for the requests that are in flight, and return their combined report or raise the first error."""
+        """Wait for all transfers of the hand-off ``name``, and return their combined report or raise the first error."""
         if not (answers := self._answers.get(name)):
             raise StaleGrantError(f"no hand-off of {name} is known", why="it was declined, not requested yet, or is too old")
         reports: list[HandoffReport] = []
@@ -140,9 +149,10 @@ class _Rank:
 
 
 class ConnectorService:
-    """Connects the local engine's ranks with ``peers``, which reach them as ``name`` on ``data_port``. Event loop only.
+    """Carries requests for KV between the local engine's ranks and other sidecars. Event loop only.
 
-    ``role`` overrides the role that the ranks report.
+    ``peers`` has the gRPC channels to those sidecars, which address this service as ``name`` on ``data_port``. ``role`` overrides
+    the prefill or decode role that the ranks report.
     """
 
     def __init__(self, peers: Channels, data_port: DataPort, name: str, role: Role | None = None) -> None:
@@ -161,7 +171,10 @@ class ConnectorService:
         return [*released.list_handlers(), (api.GET_HANDOFF, self._outcomes.get_handoff), (api.LOCATE_POOLS, self._locate)]
 
     def outbound_handlers(self) -> rpc.Handlers:
-        """Return the handlers for the local engine. They call any address, so serve them only on private sockets."""
+        """Return the handlers for the local engine.
+
+        They connect to any address that the caller names, so serve them only on private sockets.
+        """
         methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.RENEW, api.AWAIT_PROMPT]
         return [(method, partial(self._relay, method)) for method in methods]
 
@@ -194,7 +207,7 @@ class ConnectorService:
         return ranks
 
     async def locate_pools(self, address: str) -> Sequence[RankPool]:
-        """Return the attached ranks of the sidecar at HOST:PORT. One of an earlier release reports none."""
+        """Return the pools of the ranks attached to the sidecar at HOST:PORT, or none if that sidecar runs an earlier release."""
         try:
             _, pools = await self._peers.call_rpc(address, api.LOCATE_POOLS, Empty(), _LOCATE_SECONDS)
         except ProtocolError:
@@ -202,7 +215,7 @@ class ConnectorService:
         return tuple(pools)
 
     def keep_channel(self, address: str) -> None:
-        """Open the channel to the sidecar at HOST:PORT ahead of use, or restart its idle timeout."""
+        """Open the connection for hand-off requests to the sidecar at HOST:PORT ahead of use, or restart its idle timeout."""
         self._peers.keep_channel(address)
 
     async def count_requests(self) -> int:

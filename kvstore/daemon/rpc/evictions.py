@@ -15,11 +15,11 @@ __all__ = ["EvictionFeed"]
 _POLL_SECONDS = 1.0
 # This many evicted keys make a message of 72 KiB.
 _MAX_KEYS = 4096
-_MAX_EVENTS = 2048  # The number of journal events to read before yielding to the event loop.
+_MAX_EVENTS = 2048  # The number of the pool's store and evict events to read before yielding to the event loop.
 
 
 class EvictionFeed:
-    """Serves AwaitEvictions, with a delay of about one second.
+    """Serves AwaitEvictions, which streams the keys of evicted blocks to a worker, with a delay of about one second.
 
     ``stored`` returns the node's memory and disk contents, or None before the first worker.
     """
@@ -28,9 +28,10 @@ class EvictionFeed:
         self._stored = stored
 
     async def follow(self) -> AsyncIterator[tuple[BlockKey, ...]]:
-        """Yield an empty batch, then batches of keys that were evicted since and have not been cached again.
+        """Yield an empty batch to mark the start, and then batches of keys that were evicted and have not been cached again.
 
-        The stream ends if it cannot stay complete: the pool generation changed, the disk failed, or the journal overflowed.
+        The stream ends if it could miss an eviction: the pool changed its model or layout, the disk failed, or the pool's event
+        log overflowed.
         """
         stored = self._stored()
         if stored is None:

@@ -47,7 +47,10 @@ _BUSY_POLL_SECONDS = 0.005
 
 
 class PoolServices:
-    """The handlers and background tasks of a pool of either kind. It opens no sockets, so the simulator runs it too."""
+    """The RPC handlers and background tasks of one pool, whether it caches blocks or only transfers them.
+
+    It opens no sockets, so the simulator runs it too.
+    """
 
     def __init__(self, node: BasePool, directory: Directory, channels: Channels, random: Random) -> None:
         self._node = node
@@ -85,7 +88,10 @@ class PoolServices:
                 group.create_task(work)
 
     async def flush(self, seconds: float) -> None:
-        """Stop taking blocks, and give the lower tiers up to ``seconds`` to store what they lack. :meth:`run` must be running."""
+        """End the worker's session, and give the disk and object tiers up to ``seconds`` to store the blocks that they lack.
+
+        The background tasks of :meth:`run` do the writing, so they must still be running.
+        """
         node = self._node
         if not (tiers := [tier for tier in (node.disk, node.objects) if tier] if isinstance(node, CachePool) else []):
             return
@@ -116,7 +122,7 @@ class PoolServices:
     async def _revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
         why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
         if not self._node.generation.store.revoke(request.grant, request.epoch, why):
-            # Revoking a grant that has already ended counts as a success.
+            # The transfer has already ended or is unknown. Count that for the metrics, but let the RPC succeed.
             self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)
         return Empty()
 
@@ -158,8 +164,9 @@ class PoolServices:
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:
     """Return ``handlers`` with each call that starts a transfer delayed while ``is_busy()``, by about 0.1 s at most.
 
-    This makes weight transfers yield to KV. Traffic classes order only the frames of one link, and each pool has its own links.
-    The background class keeps one small frame in flight, so a source uses it only while it also moves KV.
+    This makes weight transfers yield to KV. The transport's priorities cannot do that alone, because they apply within one link,
+    and each pool has its own links. Background priority is slow, with one small frame in flight, so a sidecar sends weights with
+    it only while it also moves KV.
     """
 
     async def run(handler: rpc.Handler, request: object, call: rpc.Call) -> object:
@@ -177,7 +184,10 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
 
 
 async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
-    """Yield a ticket for engine-allocated blocks. The stream ends when they are complete or can no longer be written."""
+    """Yield the ticket that lets a peer write blocks that the engine has allocated.
+
+    The stream ends when the blocks are complete or can no longer be written.
+    """
     grant = node.receive(request)
     store = node.generation.store
     owner = decode_owner(request.request)
