@@ -26,7 +26,7 @@ _COMPLETE = "complete"
 
 
 class Cost:
-    """The moving average of one source's ``seconds`` per block, initially 0."""
+    """The moving average of the ``seconds`` that reading one block takes from one peer, disk or bucket. It starts at 0."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -36,11 +36,14 @@ class Cost:
         self.seconds += _WEIGHT * (seconds / blocks - self.seconds)
 
     def passed_over(self) -> None:
-        """Decay the estimate after the source was skipped as too slow."""
+        """Lower the estimated read time of a source that was skipped as too slow, so that it is eventually tried again."""
         self.seconds *= _DECAY
 
     def pays(self, most: float) -> bool:
-        """Return whether a block takes less than ``most`` seconds. If not, decay the estimate."""
+        """Return whether reading a block is estimated to take less than ``most`` seconds.
+
+        If not, lower the estimate a little. A skipped source gives no new samples, so it would otherwise never be tried again.
+        """
         if self.seconds < most:
             return True
         self.passed_over()
@@ -57,7 +60,9 @@ class CostModel:
         self._started: dict[OwnerId, float] = {}
         # The owner that most recently finished computing blocks, and when.
         self._filled: tuple[OwnerId | None, float] = None, -math.inf
-        self._other_filled = -math.inf  # When an owner other than the latest one last finished computing blocks.
+        # When a request other than the most recent one last finished computing blocks. It shows whether two prefills overlapped,
+        # which makes their timing useless.
+        self._other_filled = -math.inf
 
     def begin(self, owner: OwnerId, now: float) -> None:
         """Record that ``owner`` has acquired its blocks and starts prefill."""
@@ -66,10 +71,10 @@ class CostModel:
             del self._started[next(iter(self._started))]
 
     def computed(self, owner: OwnerId, blocks: int, now: float) -> None:
-        """Record that ``owner`` sealed blocks.
+        """Update the estimated prefill time per block, now that the request ``owner`` has computed and cached ``blocks`` blocks.
 
-        Only its first seal is a sample, because later ones may come from decoding. It is skipped if another request ran in
-        between.
+        Only a request's first call counts, because later blocks may come from decoding. It is skipped too if another request
+        computed blocks meanwhile, which would inflate the time.
         """
         started = self._started.pop(owner, None)
         (latest, when) = self._filled
@@ -81,7 +86,7 @@ class CostModel:
             self._computing = each if self._computing is None else self._computing + _WEIGHT * (each - self._computing)
 
     def forget(self, owner: OwnerId) -> None:
-        """Stop timing an owner that released its blocks."""
+        """Stop timing the prefill of a request that has released its blocks."""
         self._started.pop(owner, None)
 
     def worker_left(self) -> None:
@@ -97,7 +102,7 @@ class CostModel:
             self._reading.popitem(last=False)
 
     def passed_over(self, peer: NodeAddress) -> None:
-        """Decay the estimate of a peer that was skipped as too slow."""
+        """Lower the estimated read time of a peer that was skipped as too slow, so that it is eventually tried again."""
         if peer in self._reading:
             self._reading[peer].passed_over()
 
@@ -114,12 +119,12 @@ class CostModel:
         return self._reading[peer].seconds if peer in self._reading else 0.0
 
     def saved(self, peer: NodeAddress) -> float | None:
-        """Return the seconds per block saved by reading from ``peer``, or None before the first prefill sample."""
+        """Return the seconds per block that reading from ``peer`` saves over prefill, or None until a prefill has been timed."""
         return None if self._computing is None else self._computing - self.reading(peer)
 
 
 class ReadCounters:
-    """Read and block counters by outcome and path. Both are enums, so the table is bounded."""
+    """Counts reads from peers and their blocks, by outcome and transport. Both are enums, so the table is bounded."""
 
     def __init__(self) -> None:
         self._reads: Counter[tuple[str, Path | None]] = Counter()

@@ -1,8 +1,8 @@
 """Schedules the disk tier's writes, restores and evictions.
 
 Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed,
-hung or full disk causes cache misses and is reopened with backoff. The other directories serve meanwhile. The only requests that
-it fails are those that must remove a block from it.
+hung or full disk causes cache misses and is reopened with backoff. The tier's directories on other drives serve meanwhile. A
+request gets an error only if it must remove a block from the failed disk.
 
 While a thread loads the index, restores use the part that it has read, and all other operations wait.
 """
@@ -54,7 +54,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# The pool's journal is polled, more often while a worker holds blocks that it may seal.
+# The intervals at which the tier looks for newly cached blocks to write. The shorter one applies while a worker holds blocks that
+# it may soon add to the cache.
 _POLL_SECONDS = 0.1
 _BUSY_POLL_SECONDS = 0.01
 _MAX_THREADS = 16
@@ -66,15 +67,17 @@ _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 60.0
 # Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
 _MAX_OPEN_SECONDS = 20.0
-# For this long after the tier has begun to open, a restore also waits for blocks whose records have not been read yet.
+# For this long after the tier has begun to load its index, a restore waits for index entries that have not been read yet, instead
+# of missing.
 _MAX_READ_KEYS_SECONDS = 10.0
 
 
 class DiskTier:
-    """The disk tier of one pool, and a source for ``Restorer``. Event loop only.
+    """Writes one pool's cached blocks to disk, and restores them on a cache miss. Event loop only.
 
-    It takes ownership of ``folder`` and ``more_folders``, and uses ``nbytes`` in each. ``directories`` lists their paths
-    and those of ``failed``, which gives the cause for each directory that could not be locked. If all hang, ``folder`` is None.
+    It takes ownership of the locked directories ``folder`` and ``more_folders``, and uses ``nbytes`` in each. ``folder`` is None
+    if every drive hangs. ``failed`` maps each directory that could not be locked to the cause. The attribute ``directories``
+    lists all paths, including the failed ones.
     """
 
     def __init__(
@@ -106,7 +109,7 @@ class DiskTier:
         self._wakeup = asyncio.Event()
         self._queue = OperationQueue(self._wakeup)
         self._roots: DiskRoots | None = None
-        # This lock is held while the disk's files are opened, and while a closed directory is changed.
+        # This lock keeps the disk's files from being opened while data is being erased from a directory that is not in service.
         self._opening = asyncio.Lock()
         self._opening_since: float | None = None
         self._is_flushing = False
@@ -126,11 +129,14 @@ class DiskTier:
 
     @property
     def is_whole(self) -> bool:
-        """Whether :meth:`index` covers every directory."""
+        """Whether the tier is open and all of its disk directories are in service."""
         return self.index() is not None and self._files is not None and self._files.directories == self.directories
 
     def use(self) -> DiskUse | None:
-        """Return the usage, or None during a disk failure, and until the tier has opened or has served its first restore."""
+        """Return the disk's occupancy and counters.
+
+        Return None during a disk failure, and while the tier is opening unless it has already served a restore.
+        """
         if self._loading is not None and ((use := self._loading.use()).restored or use.damaged):
             return use
         return None if self._blocks is None or self._is_disabled else self._blocks.use()
@@ -164,7 +170,7 @@ class DiskTier:
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set how strongly the prefixes that end at ``keys`` are protected from disk eviction.
 
-        The setting lasts until the pool's format changes.
+        The setting lasts until the pool's model or layout changes.
         """
         if self._kept_in is not (store := self._node.store_or_none):
             self._kept = {}
@@ -194,7 +200,9 @@ class DiskTier:
         return bool(self._get_roots().find_directories(root, min_stamp))
 
     async def erase(self, root: BlockKey) -> None:
-        """Durably erase a block without a parent, unless it is in memory. Check :meth:`may_have` again afterwards.
+        """Durably erase the first block of a prefix or value from disk, unless it is in memory.
+
+        One call handles at most one directory that is out of service, so repeat it while :meth:`may_have` returns True.
 
         Raises PeerUnavailableError if a directory that may have it cannot be written.
         """
@@ -265,7 +273,9 @@ class DiskTier:
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace = NO_NAMESPACE
     ) -> int:
-        """Restore like :meth:`bring`, but report progress to ``came`` and leave the blocks held by ``owner``.
+        """Restore the blocks that follow ``keys[:stored]`` from disk, and return the new length of the cached prefix.
+
+        The callback ``came`` gets the progress, and the blocks stay held by ``owner``.
 
         The caller must not release ``owner`` until this call has ended.
         """
@@ -286,13 +296,14 @@ class DiskTier:
             return await blocks.restore(keys, stored, owner, came, namespace)
 
         try:
-            # Only a restore without a progress callback starts while the index is being read, because it may have to start again.
+            # A restore that starts while the index is being read may have to start over. Allow that only if no callback follows
+            # its progress.
             is_early = came is ignore_progress
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # Wait for each key's index record only once. If its block is corrupt or starts a value, wait for all records
-                # instead.
+                # Retry as soon as the next missing key's index entry has been read. If the restore stops at the same key again,
+                # its block is corrupt or starts a value that may have a newer version, so wait for all entries.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
@@ -358,7 +369,7 @@ class DiskTier:
         return self._has_timed_out or self._drives.is_only_drive_hung
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
-        """Remove erased data from the files of all block formats. Raises OSError unless every directory was reached."""
+        """Remove erased data from the disk files of all models and layouts. Raises OSError if a directory is out of service."""
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
@@ -371,8 +382,8 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
-        # Wait until each remove_all has been applied to memory. A removed value can be written to disk after the remove_all, and
-        # its disk slots are then freed only when memory evicts it.
+        # Wait until the values that a client's remove_all deleted have left memory. Such a value can still reach the disk after
+        # the remove_all, and its disk slots are then freed only when memory evicts it.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
@@ -416,7 +427,7 @@ class DiskTier:
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
         """Run one stage of loading the disk index on a thread, and meanwhile serve the restores that the loaded part allows.
 
-        Raises the first error.
+        An error in the loading or a disk error in a restore is raised, and cancels the other restores.
         """
         step = asyncio.get_running_loop().run_in_executor(self._threads, self._threads.run_untimed, work)
         step.add_done_callback(lambda _: self._wakeup.set())
@@ -436,9 +447,9 @@ class DiskTier:
             abandon(blocks, running)
 
     async def _serve(self, blocks: DiskBlocks) -> None:
-        """Run disk operations and writes until the pool's format changes or a failed directory recovers.
+        """Run disk operations and writes until the pool's model or layout changes, or a failed directory recovers.
 
-        Raises the first error.
+        A disk error in any of them is raised, and cancels the others.
         """
         running: RunningOperations = {}
         background: RunningOperations = {}
@@ -481,7 +492,10 @@ class DiskTier:
             self._failure = ""
 
     async def _open_current(self) -> DiskBlocks:
-        """Wait until a worker that caches blocks attaches, and reopen its disk files, since a failure may have lost writes."""
+        """Wait until the pool is set up to cache blocks, then open its disk files and load their index.
+
+        Files that were open before are reopened, because a failure may have lost writes.
+        """
         self._blocks = None
         self._store = None
         while True:
@@ -556,7 +570,7 @@ class DiskTier:
         return files, blocks
 
     def _check(self, directory: Path) -> None:
-        """Raise OSError unless a locked directory that is out of service could be used again."""
+        """Test whether a failed disk directory works again, and raise OSError if not. The caller must have locked it."""
         if (store := self._node.store_or_none) is not None:
             with contextlib.closing(open_files(store, self._drives, [directory], self._nbytes)) as files:
                 files.check()

@@ -1,7 +1,8 @@
-"""Writes one pool generation's blocks to disk in the background and restores them.
+"""Writes a pool's blocks of one model and layout to disk in the background, and restores them.
 
-The event loop decides, and threads copy, checksum and do the I/O. A block gets its slot before it is copied, and its record only
-if it stayed in the pool until its contents were on disk. The index file is updated in the order in which the loop decided.
+The event loop chooses what to write and evict, and threads copy, checksum and do the I/O. A block gets its space on disk (slot)
+before it is copied, and its index record only if it stayed in the pool until its contents were on disk. The index file is updated
+in the order in which the loop decided.
 
 A block that is stored again while the disk has it is not rewritten. Its copy is verified instead, and replaced if it is corrupt.
 """
@@ -49,7 +50,7 @@ log = logging.getLogger(__name__)
 # Fraction of the pool that may be dirty under write-back. The rest can be evicted at once without losing data.
 _MAX_DIRTY_FRACTION = 0.75
 _MAX_UNSYNCED_ROOTS = 4096
-# A call lets the event loop run after this many blocks, which take a few milliseconds.
+# A deletion yields to the event loop after this many blocks, which take a few milliseconds.
 _SLICE = 256
 THREADS = 8
 """Number of batches in flight for each directory. Some are copied and checksummed while the others wait for the disk."""
@@ -65,16 +66,19 @@ class IndexState(IntEnum):
 
 
 class DiskBlocks:
-    """Moves blocks between ``arena`` and ``files``. Event loop only; each coroutine raises OSError if the disk fails.
+    """Moves blocks between the pool's memory, ``arena``, and the disk ``files``.
+
+    Event loop only; each coroutine raises OSError if the disk fails.
 
     Writes and restores may run concurrently. ``stored`` is the combined view of memory and disk.
 
     Args:
         threads: Executor for copies and file I/O.
-        has_arena: Returns whether ``store`` still owns the arena.
+        has_arena: Returns whether ``store`` still owns the arena, which ends when the pool changes its model or layout.
         write: Write-through or write-back policy.
         num_threads: Number of threads that ``threads`` has.
-        floors: Stamps new records, and tells which are dead. It is false while nothing has been erased.
+        floors: Timestamps new index records, and tells which records were erased. Its truth value is False while nothing has been
+            erased.
     """
 
     def __init__(
@@ -113,7 +117,8 @@ class DiskBlocks:
         self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
         # Blocks that were stored again while the disk had them. Their disk copies are verified instead of rewritten.
         self._unverified: dict[BlockKey, None] = {}
-        # First blocks whose removal has not been synced to disk. A crash could bring them back, and with them a deleted value.
+        # The first blocks of prefixes and values whose removal has not been synced to disk. A crash could bring them back, and
+        # with them a deleted value.
         self._unsynced: dict[BlockKey, list[Record]] = {}
         index.on_remove = self._note_removal
         self._placing = asyncio.Lock()
@@ -134,7 +139,7 @@ class DiskBlocks:
         return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates) or is_behind
 
     def list_slots(self, key: BlockKey, min_stamp: int = 0) -> list[int]:
-        """Return the slots from which a block without a parent could be restored, now or after a crash.
+        """Return the disk slots from which the first block of a prefix or value could be restored, now or after a crash.
 
         Records whose write timestamp is below ``min_stamp`` are left out.
         """
@@ -146,7 +151,10 @@ class DiskBlocks:
         self._backlog.hold_back_none()
 
     async def write(self) -> int:
-        """Write a group of batches of newly cached blocks, and return their number. If none is due, verify a batch instead."""
+        """Write the next batches of newly cached blocks to disk, and return the number of blocks written.
+
+        If none is waiting, verify the disk copies of some blocks that were cached again while the disk already had them.
+        """
         await self._catch_up()
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
             await self._sync()
@@ -187,7 +195,8 @@ class DiskBlocks:
     ) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
 
-        ``owner`` holds the blocks. To release it earlier, call :meth:`abort` first. ``came`` is called as they arrive.
+        ``owner`` holds the blocks. To release them before this call ends, call :meth:`abort` first. The callback ``came`` gets
+        the progress as they arrive.
         """
         self._apply_journal()
         may_be_outdated = self.state is IndexState.READING
@@ -195,8 +204,8 @@ class DiskBlocks:
         if self._floors and (num_live := self._floors.count_live(records, namespace)) < len(records):
             if self.state is IndexState.OPEN:
                 self._forget_erased([each for each in records if not self._floors.count_live((each,), namespace)])
-                # These records name no tenant, so the erase's sweep skipped them. This request has revealed the tenant, so sweep
-                # again.
+                # These erased blocks' disk records name no tenant, so the background erase skipped them. This request has
+                # revealed their tenant, so run it again to zero their bytes.
                 if not records[num_live].tenant:
                     self._floors.sweep_again()
             del records[num_live:]
@@ -206,14 +215,17 @@ class DiskBlocks:
             held = self.store.acquire(owner, keys[: stored + len(records)], stored + len(records), namespace)
         except OutOfBlocksError:
             return stored
-        first = held.cached_blocks  # Other requests may have extended the cached prefix.
-        if first < stored:  # Part of the prefix in memory was evicted, because the caller did not lease it.
+        # Start after the blocks that are cached now, because other requests may have extended the prefix.
+        first = held.cached_blocks
+        # Restore nothing, because blocks before the range to read have been evicted. That can happen if the caller has not leased
+        # them.
+        if first < stored:
             return first
 
         def accepts(block: BlockId) -> bool:
             """Refuse to restore a value while the part of the disk index that is not loaded yet may have a newer version.
 
-            No other block can be stale.
+            KV blocks are always accepted, because their keys name their content.
             """
             if first or (version := read_version(self._arena, self.store.layout, block)) is None:
                 return True
@@ -248,20 +260,22 @@ class DiskBlocks:
         return restore.num_ready
 
     async def drop_damaged(self) -> int:
-        """Drop the blocks that restores found corrupt, and return their number. The index must be open."""
+        """Drop the blocks that restores found corrupt, and return their number. The index must be fully loaded."""
         records = list(self.damaged)
         self.damaged = {}
         await self._drop_corrupt(records)
         return len(records)
 
     def abort(self, owner: OwnerId | None = None) -> None:
-        """Stop the owner's restore, or all restores, from writing to the arena."""
+        """Stop the restore of ``owner``, or all restores if it is None, from writing to the pool's memory."""
         for each, restore in self._restores.items():
             if owner in (None, each):
                 restore.abort()
 
     async def evict(self, digits: str) -> int:
-        """Evict a prefix from memory and disk, except for shared and held blocks. Return the number evicted.
+        """Evict a prefix from memory and disk, and return the number of blocks.
+
+        Blocks that are in use, or that other prefixes share, stay.
 
         Raises:
             InvalidRequestError: The hex ``digits`` match more than one key.
@@ -312,13 +326,13 @@ class DiskBlocks:
             yield
 
     async def sync(self) -> None:
-        """Make all removals so far durable, and clear the buffers that their blocks have passed through."""
+        """Make all removals from the disk index durable, and zero the I/O buffers, which may still hold removed blocks."""
         self._apply_journal()
         self._updates.append(self._buffers.clear)
         await self._sync()
 
     async def buffers_free(self) -> None:
-        """Wait until no thread uses a buffer, as the reads of an aborted restore may."""
+        """Wait until no thread uses an I/O buffer. The reads of an aborted restore may still do so after it has returned."""
         await in_own_thread(self._buffers.wait_until_free)
 
     def _find_written(self, keys: Sequence[BlockKey]) -> list[Record]:
@@ -339,14 +353,16 @@ class DiskBlocks:
     def _note_removal(self, record: Record) -> None:
         if self._floors and self.state is IndexState.OPEN:
             self._floors.note_removal(record)
-        # Removals while the index loads need no tracking, because loading ends with a sync.
+        # Remember the removal of a prefix's or value's first block until it is synced, because a crash could undo it. That is not
+        # needed while the index loads, because loading ends with a sync.
         if record.parent is None and self.state is IndexState.OPEN:
             self._unsynced.setdefault(record.key, []).append(record)
 
     async def _sync(self) -> None:
-        """Make the removal of all blocks without a parent durable, so that a crash cannot bring back an old value.
+        """Make the pending removals of values' and prefixes' first blocks durable, so that a crash cannot revive an old value.
 
-        A write that reuses such a slot may not have erased the old record yet, so this erases it too.
+        If an unfinished write is reusing such a block's disk slot, the old index record may still be there, so this erases it
+        too.
         """
         removed = {key: list(records) for key, records in self._unsynced.items()}
         records = [record for each in removed.values() for record in each]
@@ -386,12 +402,12 @@ class DiskBlocks:
     async def _place_group(self) -> list[tuple[BlockId, Record]]:
         """Assign and lock disk slots for the next blocks to write.
 
-        The files of inactive formats shrink before a block is evicted.
+        If the disk is full, space is taken from the files of other models and layouts before a block of this one is evicted.
         """
         files = self._files
         size = self._buffers.slots
-        # Groups of writes start small, so that an idle disk gets work at once, and end small, so that all threads finish
-        # together.
+        # Give a thread few batches at the start of a burst of writes, so that an idle disk gets work at once, and few at its end,
+        # so that all threads finish together.
         num_shared = min(2 * len(self._unwritten) + size * self._num_threads, self._backlog.num_due)
         num_blocks = size * max(1, min(self._buffers.group_batches, num_shared // (size * self._num_threads)))
         while self.count_writes() and self.index.num_free < min(self._backlog.num_due, num_blocks):
@@ -418,7 +434,10 @@ class DiskBlocks:
         return [each for batch in batches for each in sorted(batch, key=lambda each: each[1].slot)]
 
     def _place(self, block: Stored, namespace: Namespace) -> Record | None:
-        """Give a block a disk slot, unless it was erased or deleted: the new record's timestamp would make it look alive."""
+        """Give a block a disk slot, unless it was erased or deleted.
+
+        A new disk record would have a later timestamp than the erase, which would make the block valid again.
+        """
         floors = self._floors
         if floors and floors.is_dead_in_memory(block.key):
             return None
@@ -449,7 +468,8 @@ class DiskBlocks:
         written = [
             self.index.set_checksum(record, checksum)
             for record, checksum in zip(records, checksums, strict=True)
-            # Comparing slots is enough, because a locked slot cannot have been given to another record.
+            # If the key still has this disk slot, its record is unchanged, because a slot is locked against reuse while it is
+            # written.
             if self.index.slots.find(record.key) == record.slot and self._has_arena()
         ]
         self._unwritten.difference_update(record.key for record in written)
@@ -461,25 +481,31 @@ class DiskBlocks:
         return len(written)
 
     async def _catch_up(self) -> None:
-        """Apply the pool's pending changes to the disk index in short steps, so that the final update does not block for long."""
+        """Apply the pool's pending store and evict events to the disk index, yielding to the event loop between batches.
+
+        A synchronous update that follows then has little left to do.
+        """
         end = self.store.position
         while self._apply_step() and self._backlog.position < end:  # noqa: ASYNC110 - it yields, and waits for nothing
             await asyncio.sleep(0)
 
     def _apply_journal(self) -> None:
-        """Bring the index up to date, before a decision that depends on it."""
+        """Apply all of the pool's pending store and evict events to the disk index, before a decision that depends on it."""
         while self._apply_step():
             pass
 
     def _apply_step(self) -> bool:
-        """Apply the pool's next changes, and return whether it has more."""
+        """Apply one batch of the pool's store and evict events to the disk index, and return whether more are pending."""
         if self.state is not IndexState.OPEN or self._backlog.position == self.store.position:
             return False
         self._apply_changes(self.store.read_changes(self._backlog.position, _EVENTS_PER_STEP))
         return self._backlog.position != self.store.position
 
     def _apply_changes(self, changes: Changes) -> None:
-        """Update the index and the backlog. Insertions and capacity evictions count as uses."""
+        """Update the disk index and the queue of blocks to write from the pool's store and evict events.
+
+        The disk's eviction policy counts a block as used when it enters memory, or leaves memory for lack of room.
+        """
         evicted = set[BlockKey]()
         expired = set[BlockKey]()
         # The blocks that left memory while they were being written. Their disk copies may hold another block's bytes.
@@ -515,7 +541,7 @@ class DiskBlocks:
             self._threads.submit(self._run_updates)
 
     async def _update(self, change: Callable[[], None]) -> None:
-        """Change the index file, after all changes that were decided earlier."""
+        """Run ``change``, a write to the index file, on a thread after all the writes that were queued before it."""
         self._updates.append(change)
         await asyncio.get_running_loop().run_in_executor(self._threads, self._run_updates)
 

@@ -98,7 +98,7 @@ class OperationQueue:
 
 
 def reap(tasks: dict[asyncio.Task[None], T]) -> None:
-    """Remove the tasks that have ended, and raise the first one's error."""
+    """Remove the finished tasks from ``tasks``. If one has failed, raise its error."""
     for task in [task for task in tasks if task.done()]:
         if not task.cancelled():
             task.result()

@@ -1,7 +1,7 @@
-"""One restore from disk. Threads read, verify and scatter its batches, and the event loop seals them in order.
+"""Runs one restore from disk. Threads read, verify and copy batches of blocks, and the event loop caches them in order.
 
-A thread writes to the arena only after its read and before :meth:`Restore.abort` returns. The caller that frees blocks aborts the
-restore first, so a late read never lands in a reallocated block or in another generation.
+A thread reads into a private buffer, and never copies to the pool's memory after :meth:`Restore.abort` has returned. A caller
+aborts the restore before it frees the blocks, so a late read never lands in memory that has been reused.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ __all__ = ["Restore"]
 class Restore:
     """Reads the blocks of ``records`` from disk into the last blocks of ``held``, which lists all of the owner's blocks.
 
-    The restore ends without a block if ``accepts`` refuses the first one, once that is in the arena.
+    ``accepts`` is called with the first block once that is in the pool's memory. If it returns False, nothing is restored.
 
     Attributes:
-        num_ready: Number of leading blocks of ``held`` that are sealed.
+        num_ready: Number of leading blocks of ``held`` that are complete and cached.
         corrupt: The record at which the restore stopped, if it failed its checksum.
         damaged: All records that failed. The rest of the prefix is verified too, so that one put can replace them all.
     """
@@ -62,7 +62,10 @@ class Restore:
         self._is_aborted = False
 
     async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
-        """Read the blocks with at least ``max_batches`` in flight, until done or aborted. Raises OSError if the disk fails."""
+        """Read the blocks until done or aborted, keeping ``max_batches`` batches or a few more in flight.
+
+        Raises OSError if the disk fails.
+        """
         size = self._buffers.slots
         group_batches = self._buffers.group_batches
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
@@ -87,7 +90,7 @@ class Restore:
             self.abort()
 
     def abort(self) -> None:
-        """Stop writing to the arena. It waits for the memory copies in progress, but never for the disk."""
+        """Stop writing to the pool's memory. It waits for the memory copies in progress, but never for the disk."""
         with self._copying:
             self._is_aborted = True
             self._copying.wait_for(lambda: not self._num_copying)
@@ -96,7 +99,7 @@ class Restore:
         return not self._is_aborted and self._store.blocks_of(self._owner) == self._held
 
     def _load(self, batch: Sequence[tuple[BlockId, Record]]) -> list[int]:
-        """Read a batch into the arena on this thread, and return the sorted indices of its corrupt blocks."""
+        """Read a batch into the pool's memory on this thread, and return the sorted indices of its corrupt blocks."""
         if self._is_aborted:
             return []
         # Sort by slot, so that adjacent slots are read in one I/O request.
@@ -119,7 +122,8 @@ class Restore:
 async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
     """Return the results of the leading disk reads that have finished, or raise the first read's error.
 
-    It waits briefly for the last read, to collect a whole group, and then for as long as the first one takes.
+    It waits briefly for the last of ``reads``, so that one wake-up of the event loop handles them all. After that, it waits only
+    for the first, without a timeout.
     """
     last = asyncio.wrap_future(reads[-1])
     # Keep asyncio from logging the last read's error. That error is raised when the read reaches the front of the queue.

@@ -1,7 +1,7 @@
 """Knows which directories may have a *root*, a block without a parent, even while they are out of service.
 
-A value's head is a root. If a directory kept an old head while the value was replaced, it would serve the old value when it
-returns, perhaps to a later sidecar.
+The first block of a value that a client has stored is a root. If a disk directory kept that block while the value was replaced,
+it would serve the old value when it returns, perhaps to a later sidecar.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class DiskRoots:
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """Use the index of the newly opened ``files`` to tell which first blocks their directories hold.
+        """Use the index of the newly opened ``files`` to tell which values and prefixes start in each of their directories.
 
-        That index still describes a directory after it has failed.
+        If a directory fails later, this index still tells what it may hold.
         """
 
         def may_have(directory: Path, key: BlockKey, min_stamp: int) -> bool:

@@ -34,7 +34,8 @@ class DiskThreads(Executor):
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         done: Future[R] = Future()
-        done.set_running_or_notify_cancel()  # An update of the index must run even if its caller is cancelled.
+        # Make the work impossible to cancel, because an update of the disk index must run even if its caller is cancelled.
+        done.set_running_or_notify_cancel()
         self._unfinished.add(done)
         done.add_done_callback(self._unfinished.discard)
         self._queue.put((partial(fn, *args, **kwargs), done))
@@ -43,12 +44,12 @@ class DiskThreads(Executor):
         return done
 
     def start_all(self) -> None:
-        """Start every thread now. Any thread may then submit work."""
+        """Start all threads now instead of on demand. Work may then be submitted from any thread, not only from an event loop."""
         while self._num_threads < self._max_threads:
             self._start_thread()
 
     def run_untimed(self, work: Callable[[], R]) -> R:
-        """Run long ``work`` without counting it in :meth:`measure_longest_wait`. Call this on one of the threads."""
+        """Run long ``work`` without its duration being taken for a stalled disk. Call this on one of this executor's threads."""
         self._started_at.pop(threading.get_ident(), None)
         return work()
 

@@ -66,8 +66,8 @@ class Drives:
     At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
 
     Attributes:
-        by_directory: Runs the I/O of each directory. With only one directory, I/O has no timeout, because no other could take
-            over.
+        by_directory: Maps each directory to the object that runs its I/O. With only one directory, I/O has no timeout, because no
+            other could take over.
     """
 
     def __init__(self, folders: Sequence[DiskFolder], failed: Mapping[Path, str]) -> None:
@@ -95,13 +95,13 @@ class Drives:
         return causes and f"only in {causes}. Its other directories keep serving."
 
     def require_responsive(self, paths: Sequence[Path]) -> None:
-        """Raise DirectoryError if one of these directories hangs, even if the call that noticed has no caller any more."""
+        """Raise DirectoryError if I/O hangs in one of ``paths``, even if the operation that timed out has been cancelled."""
         for path in paths if self._watched else ():
             if self._watched[path].is_hung:
                 raise DirectoryError(path, TimeoutError(errno.ETIMEDOUT, NOT_RESPONDING))
 
     def find_drive(self, path: Path) -> Drive:
-        """Return the drive of a file in one of the directories, which may be nested."""
+        """Return the drive of the innermost disk directory that contains ``path``. One directory may lie inside another."""
         return self.by_directory[next(each for each in path.parents if each in self.by_directory)]
 
     def exclude(self, path: Path, why: str) -> bool:
@@ -132,7 +132,7 @@ class Drives:
                 self._has_failed.clear()
 
     def lock(self, paths: Sequence[Path], *, afresh: bool) -> None:
-        """Hold the locks of exactly ``paths``. It blocks on the disk, and raises DirectoryError."""
+        """Lock the disk directories ``paths``, and unlock all others. It blocks on the disk, and raises DirectoryError."""
         if afresh or [each.path for each in self._folders] != list(paths):
             self.unlock()
             for path in paths:
@@ -170,7 +170,7 @@ async def _wait_until_usable(path: Path) -> None:
 def _is_being_swept(path: Path) -> bool:
     try:
         DiskFolder(path).close()
-    # Only a running erase matters here. Other errors recur when the pool locks the directory.
+    # EBUSY means that an erase is running in the directory. Ignore other errors, which are reported when the pool locks it.
     except (OSError, ConfigError) as error:
         return getattr(error.__cause__, "errno", None) == errno.EBUSY
     return False

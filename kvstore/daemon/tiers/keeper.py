@@ -1,7 +1,11 @@
-"""Keeps pinned and retained prefixes on disk, and brings the pins back after a restart.
+"""Protects pinned and retained prefixes from disk eviction, and saves the pins in a file to restore them after a restart.
 
-A saved pin lasts until it is unpinned or its last block is in neither tier. So a soft pin that was evicted from memory applies
-again once a request has restored its prefix. Each directory of the tier has a copy of the file, so that it outlives a drive.
+An operator *pins* a prefix: a hard pin forbids its eviction from memory, and a soft pin has it evicted last. A request can ask to
+*retain* its prefix for a limited time.
+
+A saved pin lasts until it is unpinned or its last block is neither in memory nor on disk. So a soft pin that was evicted from
+memory applies again once a request has restored its prefix. Each directory of the tier has a copy of the file, so that it
+outlives a drive.
 """
 
 from __future__ import annotations
@@ -36,12 +40,16 @@ log = logging.getLogger(__name__)
 _FILE = "pins"
 _POLL_SECONDS = 1.0
 _SETTLE_SECONDS = 2.0
-# The limit on retained blocks while the disk is failed or still opening, when its size is unknown.
+# The most blocks that requests can have protected from disk eviction (retained) while the disk's size is unknown, because it has
+# failed or is still opening.
 _MAX_WAITING_BLOCKS = 1 << 20
 
 
 class Keeper:
-    """Saves a pool's pins to a file, and protects its pinned and retained prefixes on ``disk``. Event loop only."""
+    """Saves a pool's pins to a file, and protects prefixes from eviction on ``disk``. Event loop only.
+
+    It protects those that an operator has pinned, and those that a request has asked to retain for some time.
+    """
 
     def __init__(self, node: CachePool, disk: DiskTier) -> None:
         self._node = node
@@ -82,7 +90,7 @@ class Keeper:
         self._wakeup.set()
 
     async def settle(self) -> Collection[BlockKey]:
-        """Wait briefly until the pin file has been read and reflects the pool. Return the last key of each saved pin."""
+        """Wait briefly until the file of pinned prefixes is loaded and up to date, and return each prefix's last key."""
         self.wake()
         await wait_for_event(self._synced, _SETTLE_SECONDS)
         return self._pins.keys()
@@ -92,7 +100,10 @@ class Keeper:
         return self._pins.pop(key, None) is not None
 
     def retain(self, owner: OwnerId) -> None:
-        """Protect a request's blocks on disk too, if it has asked to retain them. Call this when it releases them."""
+        """Protect a request's blocks from disk eviction for the retention time that it has asked for, if any.
+
+        Call this just before the request releases its blocks.
+        """
         if (store := self._node.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
             keys = store.ask(lambda pool, _: pool.keys_of(owner))
             self._retained.add(keys, get_tenant(store.namespace_of(owner)), self._node.clock.now() + seconds)
@@ -174,7 +185,10 @@ class Keeper:
         self._levels = levels
 
     async def _restore_all(self) -> None:
-        """Restore the saved pins, hard ones first. A hard pin that finds no room is tried again later."""
+        """Read the prefixes that were pinned before a restart from disk into memory, and pin them again.
+
+        Those that must never be evicted (hard pins) go first, and are tried again later if they find no room.
+        """
         store = self._store
         pending = self._unrestored
         for key in list(pending):
@@ -183,7 +197,8 @@ class Keeper:
             keys = _find_chain(index, key)
             saved = self._pins.get(key)
             if keys and saved:
-                with contextlib.suppress(KvferryError):  # The restore fails if the worker has detached.
+                # The restore fails if the worker has detached. The prefix then stays pending, and is tried again later.
+                with contextlib.suppress(KvferryError):
                     await self._restore(store, index, keys, saved)
                 if store.count_prefix(keys) < len(keys) and (saved.pin is Pin.HARD or not self._node.serves(store)):
                     continue

@@ -68,12 +68,14 @@ R = TypeVar("R")
 _POLL_SECONDS = 0.1
 # Assumed fixed latency of a restore: two S3 round trips.
 _LATENCY_SECONDS = 0.05
-# The timeout of a restore from the bucket: half of the budget of all sources. Blocks that arrive before it are kept.
+# The timeout of a restore from the bucket. It is half the time that a request waits for the disk, peers and the bucket together.
+# Blocks that arrive before it are kept.
 _READ_SECONDS = 2.0
 # One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
 _MAX_READ_AT_ONCE = 16
 _MAX_READ_BYTES = 128 << 20
-# Concurrent restores share these limits, but each may always read one object.
+# These limits on the number and bytes of downloads in flight apply to all of a pool's restores together. Each restore may still
+# read one object at a time.
 _MAX_TOTAL_READS = 256
 _MAX_TOTAL_READ_BYTES = 256 << 20
 _MAX_INTERRUPTED = 1024
@@ -92,7 +94,7 @@ class _Owner(Protocol):
 
 
 class _Download(NamedTuple):
-    """A verified object. ``memory`` starts with the blocks of ``keys``."""
+    """A downloaded object whose checksums are verified. ``memory`` starts with the contents of the blocks ``keys``."""
 
     keys: Sequence[BlockKey]
     memory: Bytes
@@ -114,14 +116,14 @@ class _Pool:
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
-        self.written = self.restored = self.damaged = 0  # These counters are in blocks.
+        self.written = self.restored = self.damaged = 0  # The numbers of blocks that were uploaded, restored and found corrupt.
         self.read_at_once = min(_MAX_READ_AT_ONCE, max(2, _MAX_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
         self.max_reads = min(_MAX_TOTAL_READS, max(2, _MAX_TOTAL_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
         self.num_reads = 0
 
 
 class ObjectTier:
-    """The object tier of one pool, and a source for ``Restorer``. Event loop only.
+    """Uploads one pool's cached blocks to the object store, and restores them on a cache miss. Event loop only.
 
     Args:
         floors: The erases to apply, if the pool belongs to a sidecar.
@@ -154,7 +156,10 @@ class ObjectTier:
             floors.order.on_floor.append(self._drop_buffers)
 
     def use(self) -> TierUse | None:
-        """Return the counters, or None before the first worker. A corrupt object counts with all its blocks."""
+        """Return the numbers of uploaded, restored and corrupt blocks, or None before the first worker has attached.
+
+        All blocks of a corrupt object count as corrupt.
+        """
         pool = self._pool
         return TierUse(pool.written, pool.restored, pool.damaged) if pool is not None else None
 
@@ -187,12 +192,19 @@ class ObjectTier:
             pool.rechecks.add(pool.backlog.select_ends(keys))
 
     def note_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Upload in the background, unless the bucket has it, a whole tail that has just been stored or read."""
+        """Queue a complete tail that has just been stored or read for upload, unless the bucket has it.
+
+        A tail is the sliding-window KV or recurrent state that a hybrid model needs to resume at the end of a prefix.
+        ``boundary`` is that prefix's last key.
+        """
         if keys and (pool := self._current()) is not None:
             pool.backlog.add_tail(boundary, keys)
 
     def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
-        """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
+        """Return how many leading blocks of a prefix the bucket must have for a restore to be faster than recomputing.
+
+        Return None if even the whole prefix would not be enough, or the bucket is failing.
+        """
         if (break_even := self._find_break_even()) is None:
             return None
         min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
@@ -221,7 +233,10 @@ class ObjectTier:
         return False
 
     async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
-        """Download and verify an object of another layout. Return None if it is missing, corrupt or late, and never delete it."""
+        """Download and verify an object in ``folder``, which has another KV layout than this pool, such as a single rank's.
+
+        Return None if the object is missing or corrupt, or the read times out. A corrupt object is not deleted.
+        """
         name = name_of(folder, keys)
         seconds = started + _READ_SECONDS - self._clock.now()
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
@@ -254,7 +269,10 @@ class ObjectTier:
         return num_stored
 
     async def delete(self, keys: Sequence[BlockKey], first_block: int) -> int:
-        """Delete a prefix's objects from the one with ``first_block`` on, and return their blocks. Raises KvferryError."""
+        """Delete the objects that hold a prefix's blocks from index ``first_block`` on, and return their number of blocks.
+
+        Raises KvferryError if the bucket fails.
+        """
         if (pool := self._current()) is None:
             return 0
         search = pool.search
@@ -285,14 +303,14 @@ class ObjectTier:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def flush(self) -> None:
-        """Wait until the pool's queued runs are uploaded, or until the bucket fails."""
+        """Wait until all blocks that are queued for upload are in the bucket, or until the bucket fails."""
         while (pool := self._current()) is not None and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
             if not await self._find_due(pool, 1):
                 return
             await asyncio.sleep(_POLL_SECONDS)
 
     async def close(self) -> None:
-        """Wait for the threads that access the arena. Call this after :meth:`run` has ended."""
+        """Wait for the threads that access the pool's memory. Call this after :meth:`run` has ended."""
         self._bucket.close()
         await asyncio.to_thread(self._threads.shutdown)
 
@@ -304,17 +322,18 @@ class ObjectTier:
         return max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
 
     async def _learn_erases(self) -> bool:
-        """Return whether this sidecar knows the bucket's erases, after reading them if necessary."""
+        """Read the bucket's list of erases unless the local copy is recent, and return whether that copy is now current."""
         return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
 
     async def _plan_restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int) -> list[str]:
-        """Return the objects to read for the blocks after ``keys[:stored]``, or none if a restore would not pay off."""
+        """Return the objects to read for the blocks after ``keys[:stored]``, or none if recomputing would be faster."""
         if not pool.search.has_short_runs:
             min_blocks = self.find_min_blocks(len(keys), stored)
             if min_blocks is None or not await self.has_run(pool.folder, keys[:min_blocks]):
                 return []
             return _name_full_runs(pool, keys, stored - stored % RUN_BLOCKS)
-        # A window or state always pays off, because its whole prefix would be computed again without it.
+        # Skip the cost check for a hybrid model's sliding window or recurrent state, because its whole prefix would be recomputed
+        # without it.
         if not (is_extra(keys[0]) or pool.backlog.is_tail(keys[0])):
             break_even = self._find_break_even()
             if break_even is None or len(keys) - stored < break_even:
@@ -323,14 +342,18 @@ class ObjectTier:
         return names if names and await self._learn_erases() else []
 
     async def _search(self, pool: _Pool, keys: Sequence[BlockKey], stored: int) -> list[str]:
-        """Return the objects that are likely to have the blocks after ``keys[:stored]``, in a pool that has short runs."""
+        """Search the bucket, and return the names of the objects that are likely to have the blocks after ``keys[:stored]``.
+
+        This is for pools whose objects may hold fewer than RUN_BLOCKS blocks, so that the keys alone do not tell where each ends.
+        """
         if not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return []
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if pool.backlog.is_tail(keys[0]):
                 boundary = pool.store.ask(lambda blocks, _: blocks.tree.anchors.get(keys[0]))
                 names = await pool.search.find_tail(boundary, len(keys)) if boundary else []
-                # Earlier releases uploaded a tail like a prefix, so they may have left one that consists of full runs.
+                # Earlier releases uploaded a hybrid model's window or state like an ordinary prefix, in objects of exactly
+                # RUN_BLOCKS blocks. If its length is a multiple of that, search for such objects too.
                 if names or len(keys) % RUN_BLOCKS:
                     return names
             if found := await pool.search.find_run(keys, stored):
@@ -338,12 +361,15 @@ class ObjectTier:
         return []
 
     async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace, names: list[str]) -> int:
-        """Read the objects ``names``, and then any short or shifted runs that continue them. Return the cached length."""
+        """Restore blocks from the objects ``names``, and return the new length of the cached prefix.
+
+        If the pool's objects vary in length or alignment, also search for further ones that continue the prefix, and read those.
+        """
         store = pool.store
         started = self._clock.now()
         deadline = started + _READ_SECONDS
         num_restored = 0
-        # The pool's memory may have been given to another model or layout in the meantime.
+        # Stop if the worker has detached, or the pool's memory has been given to another model or layout.
         while names and self._node.serves(store):
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             read = partial(self._read, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
@@ -354,7 +380,8 @@ class ObjectTier:
                 has_advanced = restored.stop > stored
                 stored = restored.stop
                 if has_advanced and pool.search.has_short_runs and not pool.backlog.is_tail(keys[0]):
-                    stored = store.count_prefix(keys)  # Memory may already have the next batch.
+                    # Count again, because memory may already have the blocks that follow the restored ones.
+                    stored = store.count_prefix(keys)
                     if self._clock.now() < deadline:
                         names = await self._search(pool, keys, stored)
             except KvferryError:  # A bucket error counts as a miss. The bucket client has logged it.
@@ -392,7 +419,7 @@ class ObjectTier:
         return self._pool if store is not None else None
 
     async def _upload_backlog(self, pool: _Pool) -> None:
-        """Keep the upload window full until the backlog is empty, the bucket fails or the pool generation ends."""
+        """Upload queued blocks concurrently until none is left, the bucket fails, or the pool changes its model or layout."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while self._node.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
@@ -407,7 +434,7 @@ class ObjectTier:
         del pool.spare_buffers[MIN_UPLOADS:]
 
     async def _upload(self, pool: _Pool, run: Run) -> None:
-        """Upload a run or a tail unless it exists and is recent. After a failure, it stays in the backlog."""
+        """Upload one queued sequence of blocks, unless the bucket has a recent copy. After a failure, it stays queued."""
         objects = _name_objects(pool, run)
         try:
             if await self._are_uploaded(pool, objects) or await self._write_all(pool, objects):
@@ -424,7 +451,11 @@ class ObjectTier:
         return True
 
     async def _write_all(self, pool: _Pool, objects: dict[str, Run]) -> bool:
-        """Write all objects of a tail, including those that exist, which another writer may have cut differently."""
+        """Upload all of ``objects``, and return whether that worked.
+
+        Existing ones are overwritten, because another sidecar may have divided the same sliding window or recurrent state into
+        objects differently.
+        """
         for name, run in objects.items():
             if not await self._write(pool, run, name):
                 return False
@@ -435,7 +466,8 @@ class ObjectTier:
         found = await self._bucket.inspect(name)
         if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
             return False
-        # Another writer's batch may have ended at the same block, but started later.
+        # An object is named after its last block, so another writer's object of this name may start later and lack some of these
+        # blocks.
         if count_blocks(found.nbytes, pool.store.layout.block_bytes) < len(run):
             return False
         if not (floor := self._find_floor(pool, self._describe_origin(pool, run).tenant)):
@@ -444,7 +476,10 @@ class ObjectTier:
         return origin is not None and origin.stamp >= floor
 
     async def _write(self, pool: _Pool, run: Run, name: str) -> bool:
-        """Copy a run out of the arena and store it. Return False if it changed before the copy was complete, or is erased."""
+        """Copy the blocks of ``run`` out of the pool's memory, and upload them as one object.
+
+        Return False if one was evicted before the copy was complete, or may have been erased.
+        """
         floors = self._floors
         if floors is not None and not floors.is_current:
             return False
@@ -482,7 +517,7 @@ class ObjectTier:
         return 0 if self._floors is None else self._floors.order.floors.find_stamp(pool.store.weights, tenant)
 
     def _drop_buffers(self) -> None:
-        """Free the buffers, which may still hold erased blocks."""
+        """Free the spare upload buffers after an erase, because they may still hold erased blocks."""
         if self._pool is not None:
             self._pool.spare_buffers.clear()
 
@@ -495,7 +530,7 @@ class ObjectTier:
         reading: deque[asyncio.Task[_Download | None]] = deque()
 
         async def read_next() -> _Download | None:
-            """Start as many reads as the limits allow, and return the result of the first."""
+            """Start as many downloads as the limits allow, then wait for the oldest one and return its result."""
             while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
                 reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline, tenant)))
                 pool.num_reads += 1
@@ -512,7 +547,8 @@ class ObjectTier:
                     yield pool.slots.over(download.memory[places.start * size :]), len(places)
                     first += len(places)
                     await asyncio.sleep(0)  # Let other tasks run.
-            # Uploads skip objects that exist, so delete the later corrupt ones too. One put can then replace them all.
+            # After a corrupt object, read the prefix's remaining objects too, which deletes any other corrupt ones. Uploads skip
+            # objects that exist, so only then does storing the prefix once repair all of it.
             while (runs or reading) and pool.damaged > num_damaged and self._clock.now() < deadline:
                 await read_next()
         finally:
@@ -535,7 +571,8 @@ class ObjectTier:
                     return _Download(keys, data)
             else:
                 log.warning("deleting a corrupt object: %s", shown(name=name))
-                pool.damaged += len(keys) or RUN_BLOCKS  # A truncated object has no records.
+                # A truncated object has lost the trailer that lists its keys, so assume that it had the full number of blocks.
+                pool.damaged += len(keys) or RUN_BLOCKS
             await self._bucket.remove(name)
         return None
 
@@ -545,7 +582,10 @@ class ObjectTier:
 
 
 def _name_full_runs(pool: _Pool, keys: Sequence[BlockKey], first: int) -> list[str]:
-    """Return the names that the full runs of ``keys[first:]`` have if one of them starts at ``first``."""
+    """Return the names of the objects that would hold ``keys[first:]`` in complete groups of RUN_BLOCKS blocks.
+
+    The result is empty if no object of this pool can start at index ``first``.
+    """
     if first % RUN_BLOCKS and not pool.search.has_batches:
         return []
     return [name_of(pool.folder, [last]) for last in keys[first + RUN_BLOCKS - 1 :: RUN_BLOCKS]]
@@ -556,14 +596,20 @@ def _name_run(pool: _Pool, keys: Sequence[BlockKey]) -> str:
 
 
 def _name_objects(pool: _Pool, run: Run) -> dict[str, Run]:
-    """Return the name and blocks of each object of a queued run. Only a tail has several."""
+    """Return the name and blocks of each object to upload for a queued sequence of blocks.
+
+    Only a hybrid model's sliding window or recurrent state can take more than one object.
+    """
     if pool.backlog.is_tail(run[-1].key) and (boundary := run[0].parent):
         return {name_tail_run(pool.folder, boundary, index): part for index, part in enumerate(split_tail(run))}
     return {_name_run(pool, [block.key for block in run]): run}
 
 
 def _fits_name(pool: _Pool, keys: Sequence[BlockKey], name: str) -> bool:
-    """Return whether an object with these keys may have this name. The name of a tail's run says nothing about its keys."""
+    """Return whether the block keys found in a downloaded object match the object's name.
+
+    Objects of a sliding window or recurrent state always pass, because they are named after the prefix that they follow.
+    """
     return pool.backlog.is_tail(keys[-1]) or name == _name_run(pool, keys)
 
 
@@ -582,7 +628,7 @@ def _match_blocks(found: Sequence[BlockKey], wanted: Sequence[BlockKey], max_blo
 
 
 def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, origin: Origin) -> tuple[SlotBuffer, bytes]:
-    """Copy blocks from the arena into a buffer, and return it with their checksum records."""
+    """Copy blocks from the pool's memory into a buffer, and return it with their checksum records."""
     try:
         # Take a buffer only on the thread, so that uploads that wait for a thread use no memory.
         buffer = pool.spare_buffers.pop()

@@ -1,4 +1,4 @@
-"""Opens the lower tiers of a store pool."""
+"""Opens the disk and object-store tiers of a store pool."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def open_tiers(
 ) -> tuple[DiskTier | None, ObjectTier | None]:
     """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used.
 
-    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share. Those in ``hung`` are not touched.
+    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share. The directories in ``hung`` do not respond, so
+    they start out of service.
     """
     disk = objects = None
     if config.disk_dir is not None:
@@ -54,7 +55,10 @@ def open_tiers(
 
 
 def open_bucket_floors(url: str, order: Order, name: str) -> BucketFloors:
-    """Return a sidecar's link to its bucket, which all its pools share. Raises ConfigError if that cannot be used."""
+    """Open the bucket at ``url``, and return the object that applies erases to it for all of a sidecar's pools.
+
+    Raises ConfigError if the bucket cannot be used.
+    """
     bucket = _open_bucket(url, SystemClock())
     # This module needs the optional obstore package, so import it only when needed.
     from kvferry.kvstore.daemon.erasing.objects import BucketFloors
@@ -72,9 +76,10 @@ def _open_bucket(url: str, clock: Clock) -> Bucket:
 
 
 def list_disk_dirs(base: Path, rank: int, local_ranks: Sequence[int]) -> list[Path]:
-    """Return the disk directory of each local rank, where the first has the index ``rank`` in its deployment.
+    """Return the disk directory of each of ``local_ranks``. ``rank`` is the global rank of the first of them.
 
-    That is ``base`` with ``{rank}`` replaced, or else a subdirectory for all but local rank 0.
+    If ``base`` contains ``{rank}``, each global rank is substituted for it. Otherwise local rank 0 uses ``base``, and local rank
+    N its subdirectory ``rankN``.
     """
     if "{rank}" in str(base):
         return [Path(str(base).replace("{rank}", str(rank + each - local_ranks[0]))) for each in local_ranks]

@@ -18,8 +18,10 @@ from kvferry.kvstore.pool.journal import Removed, Stored
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import BlockId
 
-_MAX_EVENTS = 2048  # Applying this many journal events blocks the event loop for a few milliseconds.
-_MAX_NEW_TAILS = 1024  # New tails pile up only while the bucket is failing.
+_MAX_EVENTS = 2048  # Processing this many of the pool's store and evict events blocks the event loop for a few milliseconds.
+# The most sliding windows and recurrent states (tails) that wait to enter the upload queue. The oldest are dropped beyond that,
+# but they pile up only while the bucket is failing.
+_MAX_NEW_TAILS = 1024
 
 
 class _Tail(NamedTuple):
@@ -28,14 +30,14 @@ class _Tail(NamedTuple):
 
 
 class PendingRuns:
-    """Queues the runs of blocks in ``store`` for upload, oldest first.
+    """Queues the blocks of ``store`` for upload, oldest first, in *runs* of consecutive blocks. Event loop only.
 
-    A short run is queued where one of SGLang's batches ends, or where vLLM has stored a tail. The tail itself is queued as one
-    run of any length, whose first block has the tail's boundary as its parent.
+    A run normally has RUN_BLOCKS blocks and becomes one object. A shorter run is queued at the end of a batch of blocks that
+    SGLang has stored, and at the end of a prefix for which vLLM has stored a *tail*: a hybrid model's sliding window or recurrent
+    state. The tail itself is queued as one run of any length, whose parent is the prefix's last block.
 
-    It leaves out values, whose objects could not be found without their first blocks.
-
-    Event loop only.
+    Values that clients store under their own keys are left out, because their objects could not be found without their first
+    blocks.
     """
 
     def __init__(self, store: Store, is_head: Callable[[BlockId], bool]) -> None:
@@ -44,11 +46,13 @@ class PendingRuns:
         self._has_batches = may_have_extras(store.fingerprint)
         self._has_tails = may_have_tails(store.fingerprint)
         self._new_tails: deque[_Tail] = deque(maxlen=_MAX_NEW_TAILS)
-        self._tails: dict[BlockKey, _Tail] = {}  # The queued tails, by their last key.
+        # The sliding windows and recurrent states (tails) that await upload, by their last key.
+        self._tails: dict[BlockKey, _Tail] = {}
         self._position = -1
         self._ends = create_key_map()
         self._values = create_key_map()
-        # The keys of each run that is being copied for upload. The set is emptied if one of its blocks is evicted.
+        # One set of block keys for each object that is being copied for upload. A set is emptied if one of its blocks is evicted,
+        # which tells the uploader to discard the copy.
         self._watched: dict[int, set[BlockKey]] = {}
 
     async def catch_up(self) -> None:
@@ -57,14 +61,18 @@ class PendingRuns:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:
                 await asyncio.sleep(0)
-        # Tails are queued last, or an earlier eviction of the same keys would remove them again.
+        # Queue new sliding windows and recurrent states only after the pool's events. Otherwise an earlier eviction of the same
+        # keys would remove them from the queue.
         while self._new_tails:
             tail = self._new_tails.popleft()
             self._tails[tail.keys[-1]] = tail
             self.requeue((tail.boundary, tail.keys[-1]))
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Queue a whole tail, and the run that ends at its boundary."""
+        """Queue a hybrid model's complete sliding window or recurrent state for upload.
+
+        The last blocks of the prefix that it belongs to, which ends at the key ``boundary``, are queued too.
+        """
         if self.is_tail(keys[-1]):
             self._new_tails.append(_Tail(boundary, keys))
 
@@ -84,7 +92,7 @@ class PendingRuns:
         return []
 
     def select_ends(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
-        """Return the last keys of the runs in the cached part of a prefix."""
+        """Return the last block key of each object that the cached part of the prefix ``keys`` is uploaded as."""
         if (first := self._store.peek(keys[0])) is None or keys[0] in self._values or self.is_tail(keys[0]):
             return ()
         if self._has_batches:
@@ -101,7 +109,10 @@ class PendingRuns:
 
     @contextlib.contextmanager
     def watching(self, run: Run) -> Iterator[Callable[[], bool]]:
-        """Yield a function that tells, after :meth:`catch_up`, whether the run's blocks have stayed cached in this context."""
+        """Yield a function that tells whether all blocks of ``run`` have stayed cached since this context began.
+
+        Await :meth:`catch_up` before calling it, so that it sees the latest evictions.
+        """
         keys = {block.key for block in run}
         self._watched[id(keys)] = keys
         try:
@@ -114,11 +125,16 @@ class PendingRuns:
         self._tails.pop(end, None)
 
     def _select_batch_ends(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
-        """Like :meth:`select_ends`, for SGLang. A block's ``place`` counts from the start of its batch."""
+        """Return the last block key of each object for the cached part of a prefix that SGLang has stored.
+
+        SGLang stores a prefix in batches, and objects are aligned to the start of each batch. A block's ``place`` is its index in
+        its batch.
+        """
         ends: list[BlockKey] = []
         end = self._store.count_prefix(keys)
         while end > 0 and (last := self._store.peek(keys[end - 1])) is not None:
-            start = end - 1 - last.place  # This is negative if the keys begin within the batch.
+            # The index in ``keys`` of the first block of this SGLang batch. It is negative if ``keys`` begin within the batch.
+            start = end - 1 - last.place
             if self._is_leaf(keys[end - 1]):
                 ends.append(keys[end - 1])
             ends += [keys[index] for index in range(start + RUN_BLOCKS - 1, end, RUN_BLOCKS) if index >= 0]
@@ -133,7 +149,9 @@ class PendingRuns:
             return not self.is_tail(key)
         if self._has_batches:
             return key not in pool.num_children
-        return self._has_tails and key in pool.tree.tails  # A tail can be sealed before its prefix.
+        # An object also ends where a sliding window or recurrent state follows. Check that here too, because the window or state
+        # can be cached before its prefix.
+        return self._has_tails and key in pool.tree.tails
 
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
         changes = pool.read_changes(self._position, _MAX_EVENTS)
@@ -162,7 +180,7 @@ class PendingRuns:
                 keys.clear()
 
     def _find_run(self, end: BlockKey) -> Run | None:
-        """Return the queued run that ends at a key. If it has lost a block, drop it and return None."""
+        """Return the blocks of the queued upload that ends at the key ``end``. If one was evicted, dequeue it and return None."""
         run = self._read_tail(self._tails[end]) if end in self._tails else self._read_run(end)
         if run is None:
             self._drop(end)
@@ -184,6 +202,7 @@ class PendingRuns:
         while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        # A batch that overlaps an earlier one continues that one's blocks, so the first block can be nearer than ``place`` says.
+        # Accept fewer blocks than expected if the chain of parents ends early. An SGLang batch that overlaps an earlier one
+        # continues that one's chain, so a block can have fewer ancestors than its index in the batch suggests.
         is_whole = len(run) == num_blocks or (self._has_batches and key is None)
         return tuple(reversed(run)) if is_whole else None

@@ -18,12 +18,16 @@ __all__ = ["Prefetcher"]
 
 # Prefetches use at most a quarter of the restorer's concurrency, so that running requests can still restore.
 _MAX_AT_ONCE = 4
-# Prefetches may fill this fraction of the blocks that are neither held, pinned nor retained.
+# Prefetches may fill this fraction of the pool's blocks that are neither in use nor protected from eviction.
 _MAX_FRACTION = 0.5
 
 
 class Prefetcher:
-    """Serves Prefetch through ``restorer``, where a request for the same prefix joins the restore. Event loop only."""
+    """Serves the Prefetch RPC by restoring a prefix in the background. Event loop only.
+
+    It shares ``restorer`` with ordinary requests, so a request for the same prefix waits for the prefetch instead of repeating
+    it.
+    """
 
     def __init__(self, node: CachePool, restorer: Restorer) -> None:
         self._node = node

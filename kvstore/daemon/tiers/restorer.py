@@ -33,7 +33,7 @@ _LEASE_SECONDS = RESTORE_SECONDS + 1.0
 
 
 class Source(Protocol):
-    """A place outside the arena from which cached blocks can be restored."""
+    """A disk, peer or object store from which cached blocks can be restored into the pool's memory."""
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
@@ -43,9 +43,10 @@ class Source(Protocol):
 
 
 class Restorer:
-    """Serves Acquire: restores missing blocks from ``sources`` in order, and then from per-rank stores. Event loop only.
+    """Restores a request's missing blocks before the worker gets them. Event loop only.
 
-    ``local`` is the source on this host.
+    It tries ``sources`` in order, and then the blocks that earlier releases stored separately for each rank. ``local`` is the
+    source on this host, the disk.
     """
 
     def __init__(self, node: CachePool, sources: Sequence[Source], local: Source | None = None) -> None:
@@ -54,7 +55,8 @@ class Restorer:
         self._local = local
         self._shards = ShardSource(node)
         self._leases: dict[OwnerId, OwnerId] = {}  # For each waiting request, the lease that holds its cached prefix.
-        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # The timeout of each running restore, by its lease.
+        # The timeout of each running restore, by the ID of the lease that holds its blocks.
+        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}
         # The keys of each running restore, by the future that signals its end.
         self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}
         # For each lease, the numbers of blocks restored from disk, peers and objects.
@@ -71,15 +73,17 @@ class Restorer:
         named: Named | None = None,
         skip_objects: bool = False,
     ) -> Acquired:
-        """Restore as much of the prefix as possible, then acquire the request's blocks, or with ``hits_only`` that prefix.
+        """Restore as much of the request's prefix as possible, and then acquire its blocks.
 
-        With ``waits``, it tries again for as long as only a lack of free blocks, or a slow or opening tier, causes a miss.
-        ``named`` finds the blocks that single ranks stored, if the keys are hashes of names. ``skip_objects`` leaves out the
+        ``hits_only`` acquires only the cached prefix, and no blocks after it. ``waits`` retries for as long as only a lack of
+        free blocks, or a slow or opening tier, causes a miss. If the client derives its keys from block names instead of tokens,
+        ``named`` has those names, to find blocks that were stored separately for each rank. ``skip_objects`` leaves out the
         object store.
 
         Raises:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
-            OverloadedError: With ``waits``, the time for one call is over. The caller asks again until its own deadline.
+            OverloadedError: ``waits`` is set, and the call has run out of time or too many are waiting. The caller asks again
+                until its own deadline.
         """
         store = self._node.generation.store
         owner = request.owner
@@ -108,7 +112,9 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        num_refusals = -1  # A request that times out before its restore can start is treated like one that found no free blocks.
+        # Start below any real count of failed allocations. A request that times out before its restore can start is then told to
+        # retry, like one that found no free blocks.
+        num_refusals = -1
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESTORE_SECONDS) as self._timeouts[lease]:
@@ -156,9 +162,10 @@ class Restorer:
                 stored = await self._try_sources(lease, request, stored, skip_objects=skip_objects)
                 break
             await asyncio.wait({other})
-            before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
-        # Converting blocks from per-rank stores needs the prompt's tokens. Each request therefore tries it itself: the restore
-        # that it waited for may have been a prefetch, which has none.
+            # If the other request's restore tried every source and added no block, end the loop instead of repeating it.
+            before = -1 if other.cancelled() else stored
+        # Assembling blocks that earlier releases stored for each rank needs the prompt's tokens. Each request therefore tries
+        # that itself, because the restore that it waited for may have been a prefetch, which has no tokens.
         if (
             self._should_restore(request, stored, hits_only=hits_only)
             and await self._shards.bring(request, stored, named) > stored
@@ -183,7 +190,8 @@ class Restorer:
                     stored = self._hold(lease, keys)
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
-            # Only a restore that tried all sources counts as done. After a local one, waiting requests must try the rest.
+            # Report the restore as complete only if it tried all sources. If it skipped peers or the bucket, the requests that
+            # wait for it must try those themselves.
             if not (request.skip_peer_fetch or skip_objects):
                 done.set_result(None)
             return stored
@@ -196,11 +204,14 @@ class Restorer:
 
         The lease does not count as a cache hit. The request's own acquisition does.
         """
-        _ = self._node.generation  # Reading the property raises if the worker has detached.
+        _ = self._node.generation  # Stop the restore if the worker has detached, in which case reading ``generation`` raises.
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
-        """Return whether blocks are missing, unless the request also needs new blocks and the pool lacks room for those."""
+        """Return whether the request has missing blocks to restore, and the pool has room for all the blocks that it needs.
+
+        Room is not checked if the caller wants only the cached prefix (``hits_only``).
+        """
         return stored < len(request.keys) and (hits_only or request.blocks - stored <= self._node.generation.store.available)
 
 

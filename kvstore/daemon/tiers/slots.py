@@ -48,7 +48,7 @@ _HUGE_PAGE_BYTES = 2 << 20
 
 _Words = npt.NDArray[np.uint64]
 ProgressCallback = Callable[[int, int], None]
-"""Called at the start and after each batch, with the number of blocks held and the number of leading blocks that are ready."""
+"""Called at the start of a restore and after each batch, with the numbers of allocated blocks and of leading ready ones."""
 
 
 class SlotBuffer:
@@ -61,7 +61,8 @@ class SlotBuffer:
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
         self.memory: Bytes = allocate_buffer(slots * slot_bytes)
         runs, steps = _plan_first_block(layout, stored or layout)
-        order = np.argsort(runs.dst_offsets)  # A checksum covers a block's bytes in the order of its slot.
+        # Sort the copies by their offset in the buffer, because a checksum covers a block's bytes in their stored order.
+        order = np.argsort(runs.dst_offsets)
         self._first_offsets, self._block_steps, offsets, lengths = (
             np.broadcast_to(each, order.shape)[order].astype(np.uint64)
             for each in (runs.src_offsets, steps, runs.dst_offsets, runs.lengths)
@@ -69,7 +70,10 @@ class SlotBuffer:
 
         @lru_cache(2)
         def locate_slots(count: int) -> tuple[_Words, _Words, _Words]:
-            """Return the offsets and lengths of the byte runs in the first slots, and where each slot's runs end."""
+            """Return the offsets and lengths of the byte ranges to copy for the buffer's first ``count`` blocks.
+
+            The third array has, for each block, the index after its last range.
+            """
             starts = np.arange(count) * slot_bytes
             ends = np.arange(1, count + 1) * len(order)
             return np.add.outer(starts.view(np.uint64), offsets).ravel(), np.tile(lengths, count), ends.view(np.uint64)
@@ -77,16 +81,19 @@ class SlotBuffer:
         self._locate_slots = locate_slots
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
-        """Gather ``blocks`` from ``pool`` into the first slots."""
+        """Gather the scattered pages of ``blocks`` from ``pool`` into the start of this buffer, one block after another."""
         pool_offsets, slot_offsets, lengths, _ = self._locate(blocks)
         native.copy(self.memory, pool, slot_offsets, pool_offsets, lengths)
 
     def empty(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
-        """Scatter the first slots into ``blocks`` of ``pool``."""
+        """Scatter the blocks at the start of this buffer into the pages of ``blocks`` in ``pool``."""
         native.copy(pool, self.memory, *self._locate(blocks)[:3])
 
     def copy_and_hash(self, pool: Bytes, blocks: Sequence[BlockId], *, to_pool: bool) -> list[int]:
-        """Copy like :meth:`fill` or :meth:`empty`, and return the blocks' checksums. The native core reads each byte once."""
+        """Copy ``blocks`` from ``pool`` into this buffer, or the other way if ``to_pool`` is set, and return their checksums.
+
+        The C++ implementation copies and hashes in one pass.
+        """
         pool_offsets, slot_offsets, lengths, ends = self._locate(blocks)
         sides = (pool, self.memory, pool_offsets, slot_offsets) if to_pool else (self.memory, pool, slot_offsets, pool_offsets)
         if native.copy_and_hash is not None:
@@ -101,13 +108,16 @@ class SlotBuffer:
         return other
 
     def _locate(self, blocks: Sequence[BlockId]) -> tuple[_Words, _Words, _Words, _Words]:
-        """Return the pool offsets, buffer offsets and lengths of the blocks' byte runs, and where each block's runs end."""
+        """Return the pool offsets, buffer offsets and lengths of the byte ranges to copy for ``blocks``.
+
+        The fourth array has, for each block, the index after its last range.
+        """
         pool_offsets = np.array(blocks, np.uint64)[:, None] * self._block_steps + self._first_offsets
         return pool_offsets.ravel(), *self._locate_slots(len(blocks))
 
 
 class SlotBuffers:
-    """Lends buffers of ``slots`` slots to threads, and allocates them as needed.
+    """Lends I/O buffers with room for ``slots`` blocks each to threads, and allocates them as needed.
 
     Attributes:
         group_batches: How many batches the event loop handles at a time. Waking it for each would cost as much as the copy.
@@ -164,7 +174,7 @@ def allocate_buffer(nbytes: int) -> Bytes:
 
 
 def _plan_first_block(layout: Layout, stored: Layout) -> tuple[Plan, Offsets | int]:
-    """Return the copies from block 0 to slot 0, and by how many bytes their sources shift with each further block."""
+    """Return the byte copies that gather the pool's block 0 into a contiguous buffer, and their source stride per block."""
     if layout.layer_dims:
         offsets, strides, sizes = np.array(layout.locate_pages(), np.int64).T
         return Plan(offsets, np.cumsum(sizes) - sizes, sizes), strides
@@ -197,10 +207,13 @@ async def fill(
     except OutOfBlocksError:
         return range(stored, stored)
     first = done = held.cached_blocks
-    if done < stored:  # Part of the prefix was evicted because the caller did not lease it.
+    # Restore nothing, because blocks before the range to read have been evicted. That can happen if the caller has not leased
+    # them.
+    if done < stored:
         return range(done, done)
     came(len(held.blocks), done)
-    async with contextlib.aclosing(read(done)) as parts:  # Other requests may have extended the cached prefix.
+    # Read from the end of what is cached now, because other requests may have extended the prefix.
+    async with contextlib.aclosing(read(done)) as parts:
         async for buffer, count in parts:
             if store.blocks_of(owner) != held.blocks:
                 break

@@ -27,7 +27,7 @@ _NUM_STEPS = 5
 
 
 class TimedDrive(Drive):
-    """Runs work on the calling thread for as long as it takes, and reports whether any is overdue."""
+    """Runs a drive's I/O on the calling thread without a timeout, and reports whether a call has run long enough to be hung."""
 
     def __init__(self) -> None:
         self._deadlines: dict[object, float] = {}  # The time at which each running call counts as hung.
@@ -90,7 +90,7 @@ class WatchedDrive(Drive):
 
     def _clean_up_and_run(self, work: Callable[[], T]) -> T:
         while self._unclosed and not self._overdue:
-            # IndexError means that another thread has taken the last pending close.
+            # Ignore an IndexError, which means that another thread has just emptied the queue of files to close.
             with contextlib.suppress(OSError, IndexError):
                 self._unclosed.popleft()()
         return work()

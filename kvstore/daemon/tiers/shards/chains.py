@@ -33,8 +33,8 @@ class Chains:
         self._request = request
         self._pool = pool
         self._weights, self._lookahead = split_salt(request.key_salt)
-        # The fingerprints whose keys must be computed. Per-rank keys never include lookahead tokens, so a request whose keys do
-        # cannot reuse its own.
+        # The ranks' fingerprints for which keys must be computed. A rank with the pool's fingerprint can reuse the request's
+        # keys, unless those also hash tokens beyond each block's end (lookahead), which per-rank keys never did.
         self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}
         self._block_tokens = block_tokens
         self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
@@ -53,7 +53,8 @@ class Chains:
     async def compute_all(self) -> Sequence[BlockKey]:
         """Compute every rank's keys for the prompt, and return the request's leading keys that name the same blocks.
 
-        That excludes keys with further inputs, such as an adapter or an image, for which the ranks' KV would be wrong.
+        The result stops at the first key that hashes more than tokens, such as an adapter or an image. The ranks' keys are
+        computed without those inputs, so they would find the wrong KV.
         """
         keys = self._request.keys[: self.num_blocks]
         if not self._others:
@@ -82,7 +83,7 @@ class Chains:
 
 
 class Named(NamedTuple):
-    """The ``names`` of a request's leading blocks, and the salt with which each shard hashed them."""
+    """The ``names`` that a client has given to a request's leading blocks, and each rank's salt for hashing them into keys."""
 
     names: Sequence[str]
     salts: Sequence[str]

@@ -16,16 +16,18 @@ __all__ = ["group_replicas", "plan_slot", "plan_slots"]
 
 
 def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[tuple[ShardFormat, Plan]]]:
-    """Return the ranks' formats, grouped by the heads that they hold, each with the copies into a whole block.
+    """Group the ranks' block formats by the KV heads that they hold, and plan each one's copies into a whole block.
 
-    Each opaque format is a group of its own, in rank order.
+    A format that sets ``piece_bytes`` describes no heads, only pieces of bytes to interleave. Each such format is a group of its
+    own, in rank order.
     """
     if not any(each.piece_bytes for each in shards):
         return [[(each, plan_slot(each.layout, whole.layout)) for each in group] for group in group_replicas(whole, shards)]
     (piece_bytes, nbytes), *others = {(each.piece_bytes, each.layout.block_bytes) for each in shards}
     if others or nbytes % piece_bytes or nbytes * len(shards) != whole.layout.block_bytes:
         raise LayoutMismatchError(f"the ranks' pieces do not add up to blocks of {whole.layout.block_bytes} bytes")
-    # Describe each opaque piece as one head of one token, so that the ordinary copy planner can interleave the pieces.
+    # A whole block has ``piece_bytes`` bytes from each rank in turn. Describe each such piece as one head of one token, so that
+    # the ordinary copy planner can interleave them.
     part = Layout(1, 1, 1, piece_bytes, DType.UINT8, nbytes // piece_bytes)
     joined = replace(part, heads=len(shards))
     size = len(shards)
@@ -33,7 +35,7 @@ def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[t
 
 
 def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[ShardFormat]]:
-    """Group the formats that hold the same layers and heads. A whole block needs one format of each group.
+    """Group the ranks' block formats that hold the same layers and heads. A whole block needs one format of each group.
 
     The result is empty if there is nothing to convert, because ``shards`` has no format but ``whole`` itself.
 
@@ -54,7 +56,7 @@ def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[li
 
 
 def plan_slot(shard: Layout, whole: Layout) -> Plan:
-    """Return the copies from a slot with one rank's part of a block to a slot with the whole block."""
+    """Return the byte copies that move one rank's shard of a stored block to its positions in the block of all ranks."""
     return plan(_describe_slot(shard), (BlockId(0),), _describe_slot(whole), (BlockId(0),))
 
 

@@ -1,4 +1,7 @@
-"""Finds the ranks' disk tiers and objects, and reads their parts into whole blocks. It never modifies them."""
+"""Reads the KV shards that earlier releases stored for each rank, on disk or in objects, into whole blocks.
+
+It never modifies the stored shards.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-# Requests skip the disks while a call has been outstanding for this long, because a disk hangs or large indexes are loading.
+# Requests skip the per-rank disk files while a call to them has been running for this long, which means that a disk hangs or
+# large indexes are loading.
 _DISK_SECONDS = 2.0
 
 
@@ -49,7 +53,7 @@ class Rank:
         self._whole_bytes = whole.block_bytes
 
     def place(self, slots: Bytes, slot_bytes: int, whole: Bytes, num_blocks: int) -> int:
-        """Copy this rank's heads from its first ``num_blocks`` stored slots into whole blocks, and return that number."""
+        """Copy this rank's KV heads of ``num_blocks`` blocks from ``slots`` into ``whole``, and return ``num_blocks``."""
         plan = self._plan
         blocks = np.arange(num_blocks)
         sources = np.add.outer(blocks * slot_bytes, plan.src_offsets).ravel()
@@ -65,7 +69,10 @@ class Rank:
 
 
 class Ranks:
-    """The ranks that make up the blocks of ``store``. Each of ``groups`` lists replicas of the same heads. Event loop only."""
+    """The ranks whose separately stored KV shards add up to the blocks of ``store``. Event loop only.
+
+    Each item of ``groups`` lists the ranks that hold copies of the same heads.
+    """
 
     def __init__(self, store: Store, shards: Sequence[ShardFormat], directories: Sequence[Path]) -> None:
         self.store = store
@@ -77,13 +84,16 @@ class Ranks:
             groups = []
         self.groups = [[Rank(shard, store.stored_layout, plan) for shard, plan in group] for group in groups]
         self.fingerprints = {shard.fingerprint for group in groups for shard, _ in group}
-        # This buffer only describes how whole blocks are arranged.
+        # This buffer holds no data. It only supplies the layout for copying assembled blocks into the pool.
         self.slots = SlotBuffer(store.layout, store.layout.block_bytes, 1, store.stored_layout)
         self._disk_calls: dict[asyncio.Future[Any], float] = {}  # The start time of each outstanding disk call, oldest first.
         self._opening = self.call_disk(partial(self._open_disks, directories)) if groups and directories else None
 
     def call_disk(self, work: Callable[[], R]) -> asyncio.Future[R]:
-        """Run ``work`` on a thread. The call counts as outstanding until the thread ends, even if the result is cancelled."""
+        """Run the disk access ``work`` on a thread.
+
+        Its duration counts toward detecting a hung disk until the thread ends, even if the returned future is cancelled.
+        """
         call = in_own_thread(work)
         self._disk_calls[call] = asyncio.get_running_loop().time()
         call.add_done_callback(self._disk_calls.pop)

@@ -1,7 +1,7 @@
-"""Restores whole blocks from the parts that single ranks stored.
+"""Restores whole blocks from the KV shards that earlier releases stored separately for each tensor-parallel rank.
 
-The parts are joined in a private buffer, so only complete blocks reach the arena. They are sealed under the pool's keys, and its
-tiers then write them like any new block.
+The shards are joined in a private buffer, so only complete blocks reach the pool's memory. They are cached under the pool's keys,
+and its tiers then write them like any new block.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class ShardSource:
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._ranks: Ranks | None = None
-        self._converting = asyncio.Lock()  # One conversion at a time bounds the memory use.
+        # Only one request at a time assembles blocks from per-rank shards, which bounds the memory for buffers.
+        self._converting = asyncio.Lock()
         self._numbers = count(1)
         self._num_object_misses = 0
         self._has_converted = False
@@ -75,7 +76,7 @@ class ShardSource:
             return stored
         keys = await chains.compute_all()
         async with self._converting:
-            # The pool's memory may have been given to another model or layout in the meantime.
+            # Stop if no block is left to assemble, or the pool's memory has meanwhile been given to another model or layout.
             if len(keys) <= stored or not node.serves(store):
                 return stored
             owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
@@ -108,7 +109,9 @@ class ShardSource:
     async def _probe(
         self, replicas: Sequence[Rank], chains: Chains, stored: int, min_blocks: int | None, *, has_disks: bool
     ) -> bool:
-        """Return whether a conversion is worth starting: one rank has the next block on disk, or ``min_blocks`` in the bucket.
+        """Return whether it is worth assembling a request's blocks from the shards that each rank stored.
+
+        It is if one rank has the next block on disk, or the first ``min_blocks`` in the bucket.
 
         The check costs one rank's hashing and one lookup.
         """
@@ -125,7 +128,10 @@ class ShardSource:
 
 
 class _Reader:
-    """Assembles a request's first ``num_blocks`` from the ranks' parts. Reads of ``objects`` time out relative to ``started``."""
+    """Assembles a request's first ``num_blocks`` blocks from the KV shards that each rank stored.
+
+    The timeout for reads from the object tier, ``objects``, counts from the time ``started``.
+    """
 
     def __init__(
         self, ranks: Ranks, chains: Chains, num_blocks: int, objects: ObjectTier | None, started: float, *, has_disks: bool
@@ -140,7 +146,7 @@ class _Reader:
         self._block_bytes = ranks.store.layout.block_bytes
 
     async def read(self, first: int) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Yield (buffer, number of blocks) from index ``first`` on, with read-ahead, until a block lacks a part."""
+        """Yield (buffer, number of blocks) from block ``first`` on, reading ahead, until a rank's shard of a block is missing."""
         size = self._block_bytes
         end = self._num_blocks
         runs = (range(max(at, first), min(at + RUN_BLOCKS, end)) for at in range(first - first % RUN_BLOCKS, end, RUN_BLOCKS))
@@ -164,14 +170,17 @@ class _Reader:
             await asyncio.gather(*(task for _, task in reading), return_exceptions=True)
 
     async def _join(self, run: range) -> tuple[Bytes, int]:
-        """Assemble these blocks from the ranks' parts. Return their buffer, and how many leading blocks are complete."""
+        """Assemble the blocks with the indices ``run`` from the ranks' KV shards.
+
+        Return their buffer, and how many leading blocks are complete.
+        """
         whole = np.empty(len(run) * self._block_bytes, np.uint8)
         return whole, min(await asyncio.gather(*(self._read_part(group, run, whole) for group in self._ranks.groups)))
 
     async def _read_part(self, replicas: Sequence[Rank], run: range, whole: Bytes) -> int:
-        """Copy one group of heads into ``whole``, from the ranks that replicate them, and return the number of blocks.
+        """Copy one group of KV heads of the blocks ``run`` into ``whole``, and return how many leading blocks were found.
 
-        Each rank continues where the previous one stopped.
+        All ranks in ``replicas`` stored these heads. If one lacks a block, the next rank is tried from that block on.
         """
         done = 0
         for read in (self._read_disk, self._read_object):
@@ -189,7 +198,9 @@ class _Reader:
     async def _read_object(self, rank: Rank, run: range, whole: Bytes) -> int:
         skip = run.start % RUN_BLOCKS
         size = rank.layout.block_bytes
-        if self._objects is None or run.stop % RUN_BLOCKS:  # Only complete runs of RUN_BLOCKS blocks were ever uploaded.
+        # Per-rank objects always have exactly RUN_BLOCKS blocks, so a shorter range at the end of a prefix is never in the
+        # bucket.
+        if self._objects is None or run.stop % RUN_BLOCKS:
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
         if (data := await self._objects.read_run(rank.folder, keys, size, self._started)) is None:
