@@ -1,6 +1,7 @@
 """The requests that a prefill rank serves, with one type per action. Pure (no I/O).
 
-On the wire they are all a :class:`~.messages.Request`, which released sidecars expect. ``call`` identifies one for its answers.
+On the wire they are all a :class:`~.messages.Request`, because sidecars of earlier releases expect that. The field ``call`` is
+the ID by which responses are matched with their request.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ __all__ = ["AwaitStart", "Decline", "Finish", "Notify", "Renew", "Return", "Send
 
 
 class Send(Struct, frozen=True):
-    """A request to send KV into the grant of ``ticket``."""
+    """A decode rank's request to write KV into the destination blocks that ``ticket`` names."""
 
     call: int
     request: Request
@@ -33,9 +34,10 @@ class Watch(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """A request from a decode rank that needs no more KV.
+    """A request by which a decode rank reports that it needs no more of a prompt's KV.
 
-    Once all blocks are available, it gets the offer's metadata and counts as served.
+    Once the prefill rank can supply all blocks, its sidecar responds with the prompt's metadata and stops keeping the KV for this
+    decode rank.
     """
 
     call: int
@@ -50,7 +52,7 @@ class AwaitStart(Struct, frozen=True):
 
 
 class Notify(Struct, frozen=True):
-    """A request that only passes a decode rank's ``note`` to a prefill rank from which it needs no KV."""
+    """A request that delivers ``note``, opaque bytes from a decode rank, to a prefill rank from which it needs no KV."""
 
     call: int
     kind: Kind
@@ -59,7 +61,7 @@ class Notify(Struct, frozen=True):
 
 
 class Decline(Struct, frozen=True):
-    """A request to end a hand-off, whether or not it has been offered."""
+    """A decode rank's request to cancel a hand-off, even if the prefill rank has not announced that prompt's KV yet."""
 
     call: int
     kind: Kind
@@ -67,7 +69,7 @@ class Decline(Struct, frozen=True):
 
 
 class Renew(Struct, frozen=True):
-    """A request to keep a fully computed offer for another ``keep_seconds``."""
+    """A request that the prefill rank keep a computed prompt's KV for another ``Offer.keep_seconds``."""
 
     call: int
     name: RequestId
@@ -85,7 +87,11 @@ Wait: TypeAlias = Send | Watch | Finish | AwaitStart
 
 
 def read_action(call: int, request: Request, ticket: Ticket | None) -> Wait | Notify | Decline | Renew | Return:
-    """Return what a request asks for. Raises ProtocolError if it lacks a ticket, or has one that it cannot use."""
+    """Convert a wire request to the type for its action.
+
+    ``ticket`` names the destination blocks. Raises ProtocolError if a SEND request lacks one, or if a WATCH, FINISH or
+    AWAIT_START request has one.
+    """
     match request.action:
         case Action.SEND if ticket is not None:
             return Send(call, request, ticket)

@@ -26,7 +26,7 @@ __all__ = ["SOCKET_NAME", "Channel", "Watchdog", "encode_frames", "read_hello"]
 log = logging.getLogger(__name__)
 
 SOCKET_NAME = "offers.sock"
-"""The socket in a pool's directory on which its sidecar accepts the rank's channel."""
+"""The name of the Unix socket, in a pool's directory, on which the sidecar accepts an engine rank's hand-off connection."""
 
 _SIZE = struct.Struct("<I")
 _MAX_FRAME_BYTES = 16 << 20
@@ -45,14 +45,18 @@ def encode_frames(messages: Iterable[Message]) -> bytes:
         try:
             body = _ENCODER.encode(message)
         except UnicodeEncodeError:
-            # Encoding can fail on a request name with lone UTF-16 surrogates, which a client's JSON may contain.
+            # Escape the strings and retry. Encoding fails on a request name with lone UTF-16 surrogates, which a client's JSON
+            # may contain.
             body = _ENCODER.encode(_escape(msgspec.to_builtins(message, builtin_types=(bytes,), enc_hook=_encode_error)))
         frames += _SIZE.pack(len(body)), body
     return b"".join(frames)
 
 
 def read_hello(sock: socket.socket) -> tuple[Hello, int]:
-    """Read a rank's first write: a message, and the descriptor of its revocation marks. Raises if either is invalid."""
+    """Read an engine rank's Hello message and the file descriptor that comes with it. Raises if either is missing or invalid.
+
+    The descriptor is that of the shared file in which the rank marks KV that the sidecar must no longer send.
+    """
     head, fds, _, _ = socket.recv_fds(sock, _SIZE.size, 1, socket.MSG_CMSG_CLOEXEC)
     with contextlib.ExitStack() as stack:
         for fd in fds:
@@ -92,16 +96,18 @@ class Channel:
         self._on_close = on_close
         self._cipher = cipher
         self._loop = asyncio.get_running_loop()
-        self._lock = threading.Lock()  # Guards the backlog, the cipher, and the descriptor against being closed.
+        # The lock guards the unsent bytes and the cipher, and keeps the socket from being closed during a write.
+        self._lock = threading.Lock()
         self._backlog = bytearray()
         self._received = bytearray()
         self.is_open = True
         self._loop.add_reader(sock.fileno(), self.read)
 
     def send(self, messages: Iterable[Message], has_more: bool = False) -> None:
-        """Send messages in one write. A failure shows as the end of the channel.
+        """Send messages in one write. A failure is not raised, but closes the channel and calls ``on_close``.
 
-        With ``has_more``, TCP keeps them for the next write, but for no longer than its retransmission timeout of about 200 ms.
+        If ``has_more`` is set, TCP holds the messages back until the next write (MSG_MORE), but for no longer than its
+        retransmission timeout of about 200 ms.
         """
         try:
             data = encode_frames(messages)
@@ -128,7 +134,10 @@ class Channel:
                     self._shut_down()
 
     def read(self) -> bool:
-        """Deliver the messages that one read completes, and return whether there was anything to read. Event loop only."""
+        """Read the socket once, and pass all complete messages to ``on_messages``. Return whether any bytes were read.
+
+        Call this only on the event loop.
+        """
         if not self.is_open:
             return False
         try:
@@ -155,7 +164,7 @@ class Channel:
             self._on_close()
 
     def disconnect(self) -> None:
-        """End the connection. ``on_close`` follows."""
+        """Shut the socket down from any thread. The event loop then notices that and calls ``on_close``."""
         with self._lock:
             if self.is_open:
                 self._shut_down()
@@ -183,7 +192,7 @@ class Channel:
             if len(received) < (end := 4 + size):
                 break
             messages.append((self._decode_frame if size > _READ_BYTES else self._decode_short_frame)(bytes(received[4:end])))
-            del received[:end]  # A bytearray drops its leading bytes without moving the rest.
+            del received[:end]  # This deletion is cheap, because a bytearray drops its leading bytes without moving the rest.
         return messages
 
     def _write_backlog(self) -> None:

@@ -25,11 +25,11 @@ _MAX_PATTERN_BLOCKS = 4096
 _MAX_LAYOUTS = 1024
 
 read_layout = lru_cache(_MAX_LAYOUTS)(Layout.from_json)
-"""Parses and caches the JSON layout of a cache that a rank exposes to direct paths."""
+"""Parses and memoizes the JSON layout of a KV cache that a rank makes available for GPU-to-GPU transfers."""
 
 
 def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket | None) -> str:
-    """Return why a rank cannot serve a direct request, or an empty string."""
+    """Return why a prefill rank cannot serve a request for a GPU-to-GPU transfer, or an empty string if it can."""
     if exposed is None or request.path not in exposed.paths:
         return "the sending rank does not offer it; see its device_path and its log"
     if ticket is None or request.pieces or request.is_redundant or request.action is not m.Action.SEND:
@@ -44,9 +44,9 @@ def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket 
 def make_pattern_offer(
     key: int, probe: m.Request, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
 ) -> tuple[m.Offer, m.Pages, m.Resident]:
-    """Return the messages that offer a test pattern, with which a decode rank verifies a direct path.
+    """Return the messages that announce a test pattern as if it were a prompt's KV, to verify a GPU-to-GPU path.
 
-    The pattern is in the rank's ``spare`` block, which is repeated to fill one block of the decode rank.
+    The pattern is in the prefill rank's block ``spare``, which is repeated to fill one block of the decode rank.
     """
     count = 1 if probe.view else min(_MAX_PATTERN_BLOCKS, -(-ticket.layout.block_tokens // block_tokens))
     offer = m.Offer(
@@ -69,7 +69,10 @@ def is_path_failure(error: KvferryError) -> bool:
 
 
 UNREACHABLE_SECONDS = 10.0
-"""The longest that a direct path is avoided because RDMA could not connect. A retry fails at once while there is no route."""
+"""How long, at most, GPU-to-GPU transfers to a peer are avoided after RDMA could not connect to it.
+
+The time can be short, because a retry fails at once while there is no route.
+"""
 
 
 def is_rdma_unreachable(error: KvferryError) -> bool:

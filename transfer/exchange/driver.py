@@ -1,4 +1,4 @@
-"""Feeds events to one rank's offer and fill state machines, and executes the I/O commands that they return."""
+"""Feeds events to the state machines that send and receive one rank's KV, and executes the I/O commands that they return."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ _FOR_FILLS = (Fill, Cancel)
 
 OnPushed = Callable[[HandoffReport | None, KvferryError | None], None]
 Run = Callable[..., None]
-"""Runs a function with the given arguments under the exchange's lock, after the step that is in progress."""
+"""Runs a function with the given arguments under the lock of a rank's :class:`Exchange`, after any running event handler."""
 
 
 class Push(Protocol):
-    """A transfer into one grant. It ends by itself once all layers have been fed."""
+    """An outgoing KV transfer. It completes without a further call once :meth:`feed` has reported all layers as readable."""
 
     def feed(self, num_layers: int) -> None:
         """Report that ``num_layers`` leading layers can be read."""
@@ -61,7 +61,10 @@ class Push(Protocol):
 
 
 class DataPlane(Protocol):
-    """One rank's grants, transfers and peers. No method blocks or raises, and callbacks may run on any thread."""
+    """The I/O that one rank's hand-offs need: receiving KV, sending KV and calling other sidecars.
+
+    No method blocks or raises, and callbacks may run on any thread.
+    """
 
     def open_grant(
         self,
@@ -72,10 +75,11 @@ class DataPlane(Protocol):
         on_progress: Callable[[int], None] | None = None,
         view: int = 0,
     ) -> Callable[[], object]:
-        """Open a grant, and return the function that revokes it. ``on_end`` is called once, when no write to it can land.
+        """Permit peers to write the blocks in ``wanted``, and return the function that revokes this permission (the grant).
 
-        With ``on_device``, the blocks are those of a ``view`` that the rank has exported. ``on_progress`` may be called with the
-        token up to which all pages have arrived.
+        ``on_end`` is called once, when no write can reach the blocks any more. ``on_progress`` may be called with the token up to
+        which all pages have arrived. If ``on_device`` is set, the blocks are in the rank's GPU cache, and ``view`` is the index
+        of the set of cache arrays that holds them.
         """
 
     def start_push(self, order: sends.StartPush, on_end: OnPushed, run: Run) -> Push:
@@ -88,30 +92,37 @@ class DataPlane(Protocol):
 
 
 class RankPort(Protocol):
-    """The connection over which an exchange sends messages to its engine rank."""
+    """The connection over which the sidecar sends hand-off messages to one engine rank."""
 
     def send(self, messages: Sequence[ToRank]) -> None: ...
 
     def is_revoked(self, key: int) -> bool:
-        """Return whether the rank has withdrawn an offer and may have reused its memory, even if no message has said so yet."""
+        """Return whether the rank has withdrawn the prompt KV with ID ``key``, and may thus have reused its memory.
+
+        This can be True before the rank's ``Withdraw`` message has arrived.
+        """
 
     def disconnect(self) -> None: ...
 
 
 def name_shard(name: RequestId, shard: int, num_shards: int) -> RequestId:
-    """Return the name under which a rank offers one of its head shards."""
+    """Return the hand-off name for one of a rank's KV head shards: ``name#shard``, or ``name`` if there is only one."""
     return name if num_shards == 1 else RequestId(f"{name}#{shard}")
 
 
 class Exchange:
-    """The hand-offs of the rank at ``address``. Call its methods on the event loop; callbacks may come from any thread.
+    """Runs the KV hand-offs of the engine rank at ``address``.
+
+    Call its methods on the event loop; callbacks may come from any thread.
 
     Args:
-        pool: A ticket of the rank's pool with any grant. Only NIXL needs it.
-        ticker: A timer to share with other ranks.
+        pool: Supplies the address, layout and model fingerprint of the rank's pool. The blocks in this ticket are ignored. Only
+            NIXL transfers need it.
+        ticker: The timer that triggers deadline checks. Several ranks can share one.
 
     Attributes:
-        holds: The rank's held loads, and in ``held_since`` the event loop's time at which each was reported.
+        holds: The rank's failed KV loads whose blocks cannot be reused yet, because a peer may still write them.
+        held_since: The event loop's time at which the rank first reported each of those loads.
     """
 
     def __init__(
@@ -166,7 +177,10 @@ class Exchange:
         return self._submit(request, ticket, reply)
 
     def close(self, error: KvferryError, close_port: Callable[[], None] = lambda: None) -> None:
-        """Abort all hand-offs, because the rank has left. ``close_port`` runs while no other thread uses the rank's port."""
+        """Abort all hand-offs, because the engine rank has disconnected.
+
+        The callback ``close_port`` closes the connection to the rank. It runs while no other thread uses that connection.
+        """
         with self._serial:
             close_port()
             if self._error is None:
@@ -246,8 +260,8 @@ class Exchange:
     def _end_push(self, order: sends.StartPush, report: HandoffReport | None, error: KvferryError | None) -> None:
         if order.path is DevicePath.RDMA and report is not None:
             report = dataclasses.replace(report, path=Path.RDMA_DIRECT)
-        # The rank may have reused the blocks while this sidecar was frozen, so the revocation mark is checked before the transfer
-        # is confirmed. A test pattern, whose key is negative, is never revoked.
+        # Before confirming the transfer, check that the rank has not withdrawn this KV, because it may have reused the blocks
+        # while this sidecar was frozen. A negative key stands for a test pattern, which is never withdrawn.
         if order.call in self._pushes and order.key > 0 and self._rank.is_revoked(order.key):
             why = "the prefill rank withdrew it while it was being sent"
             self._step_offers(Withdraw(order.key, make_refusal(order.ticket.grant.request, why)))
@@ -321,7 +335,7 @@ class Exchange:
         return self._error is None and not (self.offers.is_empty and self.fills.is_empty)
 
     def _break(self, error: Exception) -> None:
-        """End the rank's session, whose state is now unknown. The rank attaches again."""
+        """Abort all hand-offs and disconnect the rank, because an exception has left their state unknown. The rank reconnects."""
         log.error("a rank's hand-offs have failed: %s", error, exc_info=None if isinstance(error, ProtocolError) else error)
         self._loop.call_soon_threadsafe(self.close, InternalError("a hand-off failed", where=WHERE, why=repr(error)))
         self._rank.disconnect()

@@ -1,9 +1,11 @@
-"""The decode sidecar's state machine for fills, each of which is a grant and the requests for the KV that goes into it.
+"""The decode sidecar's state machine for receiving KV. Pure (no I/O).
 
-Pure (no I/O).
+A *fill* is one receive operation. It consists of a *grant*, which permits prefill ranks to write the destination blocks, and of
+the requests that ask those ranks for the KV.
 
-A fill succeeds when its grant is complete and every source has confirmed that it read valid pages. It fails only after no peer
-can write its blocks. When a direct path fails, the fill waits for all answers, because cancelling a call would end its offer.
+A fill succeeds when all pages have arrived and every prefill rank has confirmed that the pages it read were valid. A failure is
+reported only once no peer can write the blocks. If a GPU-to-GPU transfer fails, the fill waits for all responses, because
+cancelling a request would make its prefill rank free the KV that a retry needs.
 """
 
 from __future__ import annotations
@@ -53,21 +55,21 @@ _GRACE_SECONDS = 2.0
 
 
 class FillState(IntEnum):
-    """The state of one fill on the decode sidecar."""
+    """The state of one operation that receives KV (a fill) on the decode sidecar."""
 
     OPENING = auto()
     RECEIVING = auto()
     CONFIRMING = auto()
-    """No peer can write the blocks any more, and the fill waits only for the prefill sidecars' answers."""
+    """No peer can write the destination blocks any more, and only the prefill sidecars' responses are outstanding."""
     REVOKING = auto()
-    """The fill has failed, but a peer may still write its blocks."""
+    """The receive operation has failed. That is not reported yet, because a peer may still write its destination blocks."""
     GONE = auto()
 
 
 class FillEvent(IntEnum):
     OPENED = auto()
     CLOSED = auto()
-    """The grant has completed or failed, and no write to it can land."""
+    """The senders' permission to write the destination blocks has ended, in success or failure, and no write can still arrive."""
     FAILED = auto()
     CONFIRMED = auto()
 
@@ -135,7 +137,8 @@ class _Fill(Struct, eq=False):
     order: Fill
     deadline: float
     state: FillState = FillState.OPENING
-    # Maps each prefill rank without a final answer to the number of blocks that it has promised in each cache group.
+    # Maps each prefill rank that has not sent its final response to the number of blocks that it can supply so far in each KV
+    # cache group.
     pending: dict[int, tuple[int, ...]] = field(default_factory=dict)
     answers: dict[int, Answer] = field(default_factory=dict)
     promised: tuple[int, ...] = ()
@@ -144,11 +147,12 @@ class _Fill(Struct, eq=False):
     setback: KvferryError | None = None  # A direct transfer's error is kept here until the other prefill ranks have answered.
     may_retry: bool = False
     blames_path: bool = False
-    allows_offset: bool = True  # Grants may omit the cached blocks only if every prefill rank's answer allows it.
+    # Whether the decode rank may leave its cached blocks out of later requests. Every prefill rank's response must allow that.
+    allows_offset: bool = True
 
 
 class FillTable:
-    """Tracks the grants and outstanding KV requests of one decode rank."""
+    """Tracks one decode rank's receive operations: the blocks that peers may write, and the outstanding requests for KV."""
 
     def __init__(self) -> None:
         self._fills: dict[int, _Fill] = {}
@@ -161,7 +165,10 @@ class FillTable:
         return not self._fills
 
     def handle(self, event: object, now: float) -> list[Command]:
-        """Apply a rank's message or an event of this module. Raises ProtocolError if the rank has broken the protocol."""
+        """Apply a decode rank's message, a peer's response or an I/O event, and return the commands to execute.
+
+        Raises ProtocolError if the rank has broken the protocol.
+        """
         self._commands = []
         if isinstance(event, Fill):
             self._start(event, now)
@@ -193,7 +200,8 @@ class FillTable:
     def list_declines(self) -> list[tuple[str, Request]]:
         """Return the DECLINE requests that release the prefill ranks' KV if this rank exits.
 
-        Between two segments there is no call in flight whose cancellation would tell them.
+        A long prompt is requested in segments. Between two of them no request is in flight, so the prefill ranks would not
+        otherwise learn of the exit.
         """
         return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.values()]
 
@@ -251,7 +259,10 @@ class FillTable:
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))
 
     def _report_progress(self, fill: _Fill, arrived: Arrived) -> None:
-        """Tell the rank about arrived KV once there is half a segment to upload, instead of waking it for every small frame."""
+        """Tell the decode rank about arrived KV once it has half a staging segment to copy to its GPU.
+
+        Reporting every small write would wake the rank too often.
+        """
         order = fill.order
         first = max(fill.reported_token, order.receive.cached_tokens if order.receive else 0)
         if 2 * (arrived.end_token - first) >= max([each.segment_blocks * each.block_tokens for _, each in order.sources]):
@@ -260,7 +271,8 @@ class FillTable:
 
     def _end_grant(self, fill: _Fill, error: KvferryError | None) -> None:
         is_direct = fill.order.path is not DevicePath.STAGED
-        # A grant that fails to open has sent no request yet, so another path can be tried.
+        # If the GPU blocks could not even be opened for writing, no prefill rank has been asked yet, so another path can be
+        # tried.
         fill.may_retry |= is_direct and fill.state is FillState.OPENING
         self._move(fill, FillEvent.CLOSED)
         if fill.state is FillState.GONE:
@@ -310,8 +322,8 @@ class FillTable:
             reports = reports + answer.reports
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
-        # Add the reason why no direct path was used to the report here, because the RPC fallback cannot send it to the prefill
-        # side.
+        # The reports must say why no GPU-to-GPU path was used. The decode side adds that reason, because the gRPC calls that are
+        # used with earlier releases cannot carry it to the prefill side, which writes the reports.
         if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

@@ -1,6 +1,6 @@
-"""The rules that differ between the hand-offs of vLLM and of ``Client``, with one policy per :class:`~.messages.Kind`.
+"""The hand-off rules that differ between vLLM engines and users of kvferry's Python ``Client``, such as SGLang.
 
-Pure (no I/O).
+There is one policy for each :class:`~.messages.Kind`. Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ __all__ = ["POLICIES", "Policy", "make_receiver_error"]
 
 
 class Policy(Protocol):
-    """The rules of one kind of hand-off.
+    """The hand-off rules for one kind of engine: vLLM, or a user of kvferry's Python ``Client``.
 
     Attributes:
-        has_unique_names: Whether a name that has ended can never be offered again.
-        has_notes: Whether the rank may wait for a reader's note before it makes an offer.
-        returns_reports: Whether the rank gets the reports of an offer when it is released.
-        has_cached_prefix: Whether a reader may already have leading blocks, which it then never requests.
+        has_unique_names: Whether the name of a hand-off that has ended can never be used again.
+        has_notes: Whether the prefill rank may wait for opaque bytes from a decode rank (a note) before it announces its KV.
+        returns_reports: Whether the prefill rank receives the transfer reports when its hand-off ends.
+        has_cached_prefix: Whether a decode rank may already have leading blocks, which it then never requests.
     """
 
     has_unique_names: bool
@@ -33,19 +33,22 @@ class Policy(Protocol):
     has_cached_prefix: bool
 
     def count_readers(self, offer: Offer, request: Request) -> int:
-        """Return the number of readers that must be served before the offer ends."""
+        """Return how many decode ranks must receive a prompt's KV before the prefill rank may free it."""
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        """Return an error if a request for KV comes from a decode rank for which the offer is not meant.
+        """Return an error if a request comes from a decode rank for which this prompt's KV is not meant, and otherwise None.
 
-        ``requested`` has the reader and segment number of each earlier request.
+        ``requested`` identifies each earlier request by its decode rank's index and its segment number, to detect duplicates.
         """
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
-        """Raise KvferryError unless the reader expects the offered KV. ``ours`` and ``theirs`` are the block sizes."""
+        """Raise KvferryError unless the KV that the decode rank requests matches the KV that the prefill rank has.
+
+        ``ours`` is the prefill rank's block size in tokens, and ``theirs`` the decode rank's.
+        """
 
     def explain_end(self, name: RequestId, cause: KvferryError | None = None) -> KvferryError:
-        """Return the error for a request whose offer is gone, possibly because of ``cause``."""
+        """Return the error for a request whose KV the prefill rank no longer has. ``cause`` is the reason, if it is known."""
 
     def explain_decline(self, name: RequestId, side: str) -> KvferryError:
         """Return the error to report when a hand-off is declined by ``side``, which is its sender or its receiver."""

@@ -1,7 +1,7 @@
-"""Presents NIXL reads to the hand-off state machines as if they were ordinary grants and outgoing transfers.
+"""Presents NIXL reads to the hand-off state machines as if they were kvferry's own transfers, which the sender writes.
 
-A loan is a push that starts by telling the reader which blocks to read, and ends when the reader returns them. It can be aborted
-at once, because the reader discards whatever is not confirmed.
+A *loan* starts when the prefill sidecar tells a decode rank which blocks to read, and ends when that rank reports the end of its
+read. It can be aborted at once, because the decode rank discards any KV that the prefill sidecar does not confirm afterwards.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class _Lending:
 class Loans:
     """Tracks the blocks that decode ranks are reading from this rank by NIXL.
 
-    ``pool`` is any ticket of the rank's pool. Call the methods under the lock of its exchange.
+    ``pool`` supplies the address, layout and model fingerprint of this rank's pool. Call the methods under the lock of the rank's
+    ``Exchange``.
     """
 
     def __init__(self, pool: Ticket | None, now: Callable[[], float]) -> None:
@@ -61,7 +62,10 @@ class Loans:
         on_end: Callable[[KvferryError | None], None],
         exposed: Exposed | None = None,
     ) -> Callable[[], object]:
-        """Issue a ticket that describes the decode rank's cache for a NIXL read. No peer writes, so its grant ends at once."""
+        """Pass a description of the decode rank's destination blocks to ``on_open``, in preparation for a NIXL read.
+
+        ``on_end`` is called at once, because the rank reads the KV itself and there is no peer's write to wait for.
+        """
         if self._pool is None:
             on_end(make_path_error(DevicePath.NIXL, "the sidecar does not support it"))
         else:

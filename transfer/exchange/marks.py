@@ -1,7 +1,10 @@
-"""Revocation marks: a shared file in which a rank withdraws offers from a sidecar that may be frozen.
+"""A shared file in which a prefill rank marks the prompts whose KV its sidecar must no longer send.
 
-Such a sidecar can wake up and send memory that the rank has reused. It reads the mark after the last byte, and before it
-confirms the transfer. An offer is revoked if the entry for its key is at least that key, so a shared entry errs on the safe side.
+A frozen sidecar can wake up and send memory that the rank has reused. The sidecar therefore checks the prompt's mark after it has
+sent the last byte, and before it confirms the transfer.
+
+Each prompt has an integer key, which selects an entry of the file. The prompt counts as revoked if that entry is at least its
+key. Two prompts that share an entry can thus cause a needless revocation, but never a missed one.
 """
 
 from __future__ import annotations
@@ -18,9 +21,10 @@ _NUM_BYTES = 8 * _NUM_ENTRIES
 
 
 class Marks:
-    """Maps and owns the revocation marks in the file ``fd``, or in a new file.
+    """Memory-maps and owns the shared file in which a rank marks KV that its sidecar must no longer send.
 
-    Use it under one lock. Raises OSError or ValueError if it cannot be mapped safely.
+    A new file is created if ``fd`` is None. The class is not thread-safe. Raises OSError if the file cannot be mapped, and
+    ValueError if it is too short or could be truncated.
     """
 
     def __init__(self, fd: int | None = None) -> None:

@@ -1,11 +1,12 @@
-"""The messages of the hand-off engine. They are also the events of its state machines. Pure (no I/O).
+"""The hand-off messages of engine ranks and sidecars. They are also the events of the sidecar's state machines. Pure (no I/O).
 
 A message is a MessagePack map with an explicit tag. Never reuse a tag or rename a field; receivers ignore unknown fields.
 
-A *position* is an index into an offer's blocks, which list one KV cache group after another.
+An *offer* is a prompt's KV on one prefill rank. A *position* is an index into an offer's blocks, which list one KV cache group
+after another.
 
-A *view* is a set of arrays that a direct path addresses as one pool of blocks. A plain cache is view 0. A ``Client``'s cache
-groups have the views from 1 on, one for each shape in each group.
+A *view* is a set of KV cache arrays that GPU-to-GPU transfers address as one pool of blocks. An ordinary cache is view 0. If a
+user of the Python ``Client`` registers several cache groups, each array shape in each group is a view, numbered from 1.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ __all__ = [
 
 MAX_BLOCKS = 1 << 22
 MAX_NAME = 1024
-"""The maximum length of a name that a rank passes on from its client. Escapes and suffixes may lengthen it."""
+"""The maximum length of a hand-off name that a client supplies. On the wire, escapes and suffixes may make it longer."""
 MAX_DETAIL = 512
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_BLOCKS)]
@@ -78,45 +79,54 @@ class Message(Struct, frozen=True, omit_defaults=True, tag_field="t"):
     """The base of all messages."""
 
 
-# --- between sidecars -----------------------------------------------------------------------------------------------------
+# --- Messages between sidecars ---
 
 
 class Kind(IntEnum):
-    """The protocol of an offer and its requests. :mod:`.kinds` has the rules of each."""
+    """Whether a hand-off is between vLLM engines or between users of the Python ``Client``. :mod:`.kinds` has the rules."""
 
     VLLM = 0
     """Between vLLM engines. A digest identifies the KV, and each request states how many decode ranks will read it."""
     CLIENT = 1
-    """Between two ``Client`` objects, as in SGLang. A name is used once, and the sender states the number of readers."""
+    """Between two users of the Python ``Client``, such as SGLang.
+
+    Each hand-off name is used only once, and the sender states how many decode ranks will read the KV.
+    """
 
 
 class Action(IntEnum):
     """What a request asks of a prefill rank. :mod:`.actions` has a type for each."""
 
     SEND = 0
-    """Send KV into the grant of the request's ticket."""
+    """Write KV into the destination blocks that come with the request."""
     WATCH = 1
-    """Answer whenever the prefill rank can supply more blocks, and for the last time once it can supply up to ``end_block``."""
+    """Respond whenever the prefill rank can supply more blocks. The last response comes once they reach ``Request.end_block``."""
     AWAIT_START = 2
-    """Answer once the prompt is offered. Unlike other requests, cancelling this does not end the hand-off."""
+    """Respond once the prompt's prefill has started. Cancelling this request, unlike any other, does not end the hand-off."""
     NOTIFY = 3
     DECLINE = 4
     RENEW = 5
     RETURN = 6
     """Report that the decode rank has finished reading the prefill rank's blocks by NIXL."""
     FINISH = 7
-    """Report that a decode rank needs no more KV of any cache group. The answer carries the offer's metadata."""
+    """Report that a decode rank needs no more KV of any cache group.
+
+    The response carries the metadata that the prefill rank has attached to the prompt.
+    """
 
 
 class Loan(Struct, frozen=True, omit_defaults=True):
     """Lets a decode rank read its tokens [first, end) from ``blocks`` of the prefill rank's cache, by NIXL.
 
-    The lender may reuse the blocks at any time. Only the final answer, which follows :class:`Returned`, confirms that it did not.
+    The prefill rank may reuse the blocks at any time. The KV is thus valid only once the decode rank has sent :class:`Returned`,
+    and the prefill sidecar has responded with success.
 
     Attributes:
-        token: The ID of the lender's cache, from :class:`Exposed`. That cache's ``description`` comes only with a probe.
-        source: The lender's index among the sources of the fill.
-        is_by_token: Whether parts of blocks must be read in the layouts of ``formats.order_by_token``.
+        token: The ID of the prefill rank's cache, which changes when that rank restarts.
+        description: The NIXL metadata of that cache. It is sent only with the test transfer that verifies the path.
+        source: The prefill rank's index in ``Fill.sources``.
+        is_by_token: Whether the block sizes differ, and partial blocks must be addressed in the token-major layout that
+            ``formats.order_by_token`` returns.
     """
 
     number: int
@@ -139,26 +149,35 @@ class Returned(Struct, frozen=True, omit_defaults=True):
 
 
 class Request(Message, frozen=True, tag=1):
-    """A decode rank's request to one prefill rank. :class:`kvferry.control.HandOver` describes the fields that it shares.
+    """A decode rank's request to one prefill rank, usually for a prompt's KV.
+
+    A prompt that is staged through host memory may be requested in several *segments*. A *packed* request lists ``pieces``, which
+    are some heads of a layer, instead of whole blocks. :class:`kvferry.control.HandOver` documents the fields that both classes
+    have.
 
     Attributes:
-        local_rank: Selects a ``Client``'s cache. It is None between vLLM engines, which use ``rank``, ``dp_rank`` and ``part``.
-        block_tokens: The reader's block size.
-        num_blocks: The reader's blocks for the whole prompt, of which it has ``num_cached``. 0 if the hand-off is packed.
-        number: The index of this credit among about ``num_segments``, which is 0 if the reader receives in place.
-        first_block: The reader's index of the ticket's first block.
-        end_block: Where a watch ends, or the leading blocks in which a packed request has its pieces.
-            0 stands for the whole offer.
-        lead: The sidecar of the engine's rank 0. A released sidecar serves watches only there.
-        seconds: The time limit.
+        local_rank: Selects the sending rank of a Python ``Client``. It is None between vLLM engines, which use ``rank``,
+            ``dp_rank`` and ``part``.
+        block_tokens: The decode rank's block size.
+        num_blocks: The decode rank's block count for the whole prompt, or 0 in a packed request.
+        num_cached: How many of those blocks the decode rank already has.
+        number: The index of the segment that this request asks for.
+        num_segments: The approximate number of segments, or 0 if the decode rank receives straight into its cache.
+        first_block: The index, among the decode rank's blocks of the prompt, of the first destination block.
+        end_block: The number of leading blocks that a WATCH request waits for, or that contain a packed request's pieces. 0
+            stands for the whole prompt.
+        lead: The address of the sidecar of prefill rank 0. Earlier releases serve WATCH requests only there.
+        seconds: The timeout of this request.
         trace: W3C trace headers.
-        path: RDMA or NIXL for a transfer from device to device, of which each part may take ``transfer_seconds``.
-        is_probe: Whether to send the test pattern instead of a prompt.
-        token: The source's token when its test pattern was verified.
-        detail: Why the reader stages although it was told to use a direct path.
-        segment_blocks: If set, the grant covers several segments of this size, so blocks are staged one segment at a time.
-        view: The view to which the ticket's blocks belong. In cache groups, they stand for the last blocks of the sender's table.
-        end_token: If set, a packed request has its pieces in this many leading tokens of the groups with full attention.
+        path: RDMA or NIXL for a GPU-to-GPU transfer, and otherwise STAGED.
+        transfer_seconds: The timeout of each GPU-to-GPU transfer that serves this request.
+        is_probe: Whether to send a known test pattern, which verifies a GPU-to-GPU path, instead of a prompt's KV.
+        token: The ID that the prefill rank's cache had during that test. A different ID shows that the rank has restarted.
+        detail: Why the decode rank receives through host memory although it is configured for a GPU-to-GPU path.
+        segment_blocks: If set, the request spans several segments of this many blocks, which the sender stages one at a time.
+        view: The index of the set of cache arrays that holds the destination blocks. Unless it is 0, those blocks receive the
+            last blocks of the sender's block table for that cache group.
+        end_token: If set, a packed request's pieces lie in this many leading tokens of the full-attention cache groups.
     """
 
     name: Annotated[RequestId, Meta(max_length=8 * MAX_NAME)]
@@ -198,14 +217,18 @@ class Request(Message, frozen=True, tag=1):
 
     @property
     def kind(self) -> Kind:
-        """Whether the request is from vLLM or a ``Client``. It follows from ``local_rank``, as earlier releases expect."""
+        """Whether the request is from vLLM or a Python ``Client``.
+
+        This is derived from ``local_rank``, because the messages of earlier releases have no field for it.
+        """
         return Kind.VLLM if self.local_rank is None else Kind.CLIENT
 
 
 class Call(Message, frozen=True, tag=2):
     """Carries a request from one sidecar to another.
 
-    Its ticket travels as ``grant`` and the encoded rest, ``pool``, which is decoded once per peer.
+    ``grant`` names the destination blocks. ``pool`` has the receiver's address, layout and model fingerprint. It is encoded
+    separately, so that it needs to be decoded only once per peer.
     """
 
     id: int
@@ -218,16 +241,16 @@ class Answer(Message, frozen=True, tag=3):
     """The response to a request for KV: its final outcome or, for a WATCH request, the blocks that can be supplied so far.
 
     Attributes:
-        promised: If set, the watch goes on. It has the number of leading blocks, among those that the reader lacks in each
-            group, that the sender can supply without waiting for anything but its device. For vLLM's packed readers,
-            which state no blocks, it has the ``end_token`` of :class:`Pages`.
-        split_tokens: The offer's split point.
-        loan: Comes with an empty ``promised``, because the call goes on.
-        tokens: The token of each source that has served a probe.
-        may_retry: Whether only the direct path has failed, so that every source's offer is still open.
-        blames_path: Whether a transfer on the direct path has failed or stalled. ``may_retry`` implies that.
-        allows_offset: For a watch or probe, whether the reader's grants may start at :attr:`Request.first_block` instead of
-            listing the prompt's earlier blocks. That needs equal block sizes.
+        promised: None in the final response. Otherwise it counts, for each KV cache group, how many of the decode rank's missing
+            blocks the sender can supply without another prefill step. If the decode rank requests parts of blocks for resharding,
+            it instead has the number of leading tokens that are computed.
+        split_tokens: The token at which the prefill instance stops, if the decode instance computes the rest of the prompt.
+        loan: The blocks to read by NIXL. ``promised`` is then an empty tuple, because a final response follows.
+        tokens: After a test transfer, the ID of each prefill rank's cache. Later requests repeat it to detect restarts.
+        may_retry: Whether only the GPU-to-GPU path has failed, so that every prefill rank still has the KV for a retry.
+        blames_path: Whether a GPU-to-GPU transfer has failed or stalled. ``may_retry`` implies that.
+        allows_offset: In response to a WATCH request or a test transfer, whether later requests may list their destination blocks
+            from :attr:`Request.first_block` on, without the prompt's earlier blocks. That needs equal block sizes.
     """
 
     id: int = 0
@@ -244,7 +267,10 @@ class Answer(Message, frozen=True, tag=3):
 
 
 class Cancel(Message, frozen=True, tag=4):
-    """Aborts a :class:`Call` or a :class:`Fill`. The latter is still answered, once no peer can write its blocks."""
+    """Aborts a request to another sidecar (:class:`Call`), or a rank's receive operation (:class:`Fill`).
+
+    An aborted receive operation still gets its response, once no peer can write its destination blocks.
+    """
 
     id: int
 
@@ -258,13 +284,13 @@ Submit: TypeAlias = Callable[[Request, Ticket | None, Reply], Callable[[], objec
 """Starts a request and returns the function that cancels it. That function and the reply callback may be called on any thread."""
 
 
-# --- from a rank to its sidecar -------------------------------------------------------------------------------------------
+# --- Messages from an engine rank to its sidecar ---
 
 
 class Hello(Message, frozen=True, tag=10):
-    """A rank's first message, which names its sidecar session.
+    """An engine rank's first message to its sidecar. ``attachment`` is the ID of the rank's session with that sidecar.
 
-    ``max_staged`` is the number of blocks that one :class:`Stage` may name.
+    ``max_staged`` is the most blocks that the sidecar may ask the rank to copy to host memory in one :class:`Stage` message.
     """
 
     attachment: int
@@ -272,20 +298,21 @@ class Hello(Message, frozen=True, tag=10):
 
 
 class Offer(Message, frozen=True, tag=11):
-    """Offers a prompt whose prefill has started.
+    """Tells the sidecar that a prompt's prefill has started on this rank, so that decode ranks may request its KV.
 
     Attributes:
-        key: Identifies the offer on this channel.
+        key: The ID by which later messages on this connection refer to the offer.
         lengths: The number of blocks in each KV cache group.
-        has_all_tokens: Whether the blocks are one list that starts at token 0, as unequal block sizes require.
-        keep_seconds: How long the complete offer waits for its readers unless they renew it. 0 means indefinitely.
-        num_readers: Set by a ``Client``. vLLM's readers state their number themselves.
-        is_reusable: Whether a request that arrives after success waits for the next offer of this name.
-        is_repeat: Whether the same request has offered this name before it was preempted.
-        needs_pieces: Whether every request must be packed, except a direct one for a view of cache groups.
-            ``packing_obstacle`` says why none may be.
-        detail: Why sends are slower than configured.
-        awaits_metadata: Whether the confirmation that ends the offer waits until :class:`Pages` has brought metadata.
+        has_all_tokens: Whether the blocks are one list that starts at token 0. Decode ranks with another block size need that.
+        keep_seconds: How long the computed KV is kept for decode ranks, unless they ask for more time. 0 means indefinitely.
+        num_readers: How many decode ranks will read the KV. Only a Python ``Client`` sets it; in vLLM, each request states it.
+        is_reusable: Whether a request that arrives after the hand-off has succeeded may wait for the next offer of this name.
+        is_repeat: Whether the engine has offered this prompt before, and has preempted its prefill since.
+        needs_pieces: Whether requests must list parts of blocks (``Request.pieces``) instead of whole blocks. GPU-to-GPU requests
+            for a single cache group are exempt.
+        packing_obstacle: If set, the reason why requests for parts of blocks are refused.
+        detail: Why this rank sends in a slower way than configured. It is added to the transfer reports.
+        awaits_metadata: Whether the sidecar delays the hand-off's last response until the rank has sent ``Pages.metadata``.
     """
 
     key: int
@@ -309,7 +336,10 @@ class Offer(Message, frozen=True, tag=11):
 
     @property
     def kind(self) -> Kind:
-        """Whether the offer is from vLLM or a ``Client``. It follows from ``num_readers``, as earlier releases expect."""
+        """Whether the KV is from vLLM or a Python ``Client``.
+
+        This is derived from ``num_readers``, because the messages of earlier releases have no field for it.
+        """
         return Kind.CLIENT if self.num_readers else Kind.VLLM
 
 
@@ -329,10 +359,13 @@ class PageState(IntEnum):
 
 
 class Pages(Message, frozen=True, tag=12):
-    """Sets the state of ``count`` blocks of an offer, from index ``first`` on. ON_DEMAND replaces only UNKNOWN.
+    """Tells the sidecar where it can read ``count`` of a prompt's blocks, from index ``first`` on.
 
-    ``is_leased`` means that ``blocks`` are staging slots, which the rank keeps until :class:`Drained` or :class:`Released`.
-    ``end_token`` says that this many leading tokens have been computed in all groups with full attention.
+    Attributes:
+        state: The blocks' new state. ON_DEMAND is applied only to blocks whose state is still UNKNOWN.
+        is_leased: Whether ``blocks`` are staging slots in host memory, which the rank must keep until the sidecar sends
+            :class:`Drained` or :class:`Released`.
+        end_token: The number of leading tokens that have been computed in all full-attention cache groups.
     """
 
     key: int
@@ -346,23 +379,27 @@ class Pages(Message, frozen=True, tag=12):
 
 
 class Layers(Message, frozen=True, tag=13):
-    """Reports the number of leading layers that are complete in an offer's COMPUTING blocks."""
+    """Tells the sidecar how many leading layers are complete in those blocks of a prompt that are still being computed."""
 
     key: int
     count: Count
 
 
 class Staged(Message, frozen=True, tag=14):
-    """The response to :class:`Stage`. If staging fails, the rank withdraws the offer instead."""
+    """Tells the sidecar which host staging slots hold the blocks that it requested with :class:`Stage`.
+
+    If the copy from the GPU fails, the rank sends :class:`Withdraw` instead.
+    """
 
     job: int
     slots: tuple[int, ...]
 
 
 class Withdraw(Message, frozen=True, tag=15):
-    """Ends an offer and fails its readers.
+    """Tells the sidecar that a prompt's KV is no longer available, which fails the decode ranks' requests for it.
 
-    With ``may_return`` and no readers so far, later readers wait until the preempted prefill offers the prompt again.
+    ``may_return`` means that the prefill was preempted and may run again. If no decode rank has requested the KV so far, later
+    requests then wait for that run.
     """
 
     key: int
@@ -371,13 +408,13 @@ class Withdraw(Message, frozen=True, tag=15):
 
 
 class WithdrawName(Message, frozen=True, tag=16):
-    """Fails the present and future readers of a ``Client``'s hand-off, whether or not it has been offered."""
+    """Fails all present and future requests for a Python ``Client``'s hand-off, even if its KV has not been announced yet."""
 
     name: RequestId
 
 
 class Expect(Message, frozen=True, tag=17):
-    """Asks the sidecar to send :class:`Expected` once a reader has asked for ``name``."""
+    """Asks the sidecar to send this prefill rank :class:`Expected` once a decode rank has requested hand-off ``name``."""
 
     name: RequestId
 
@@ -385,14 +422,17 @@ class Expect(Message, frozen=True, tag=17):
 class Fill(Message, frozen=True, tag=18):
     """Asks the decode sidecar to fetch KV by sending each request to the prefill sidecar at its HOST:PORT.
 
-    If ``receive`` is set, the sidecar first opens a grant on the destination blocks, and attaches its ticket to the requests.
+    If ``receive`` is set, the sidecar first opens a grant, which permits peers to write the destination blocks, and attaches it
+    to the requests.
 
     Attributes:
-        num_bytes: If set, what the sources must send in total.
-        is_first: Whether the engine's other ranks post their fills for this request at the same time.
-        reports_grant: Whether to respond with :class:`Opened`.
-        path: With RDMA, the blocks are those of the rank's exported cache. With NIXL, the rank reads loans and needs no grant.
-        reports_progress: Whether to send :class:`Arrived`. A sidecar may ignore this.
+        num_bytes: If set, the number of bytes that the prefill ranks must send in total.
+        is_first: Whether the engine's other ranks send their own ``Fill`` for this prompt at the same time, so that the sidecar
+            can handle them together.
+        reports_grant: Whether to tell the rank the grant's ID, in an :class:`Opened` message.
+        path: RDMA means that peers write straight into the rank's GPU cache. NIXL means that the rank reads the KV itself, and
+            needs no grant.
+        reports_progress: Whether to report partial progress in :class:`Arrived` messages. A sidecar may ignore this.
     """
 
     id: int
@@ -406,14 +446,15 @@ class Fill(Message, frozen=True, tag=18):
 
 
 class Exposed(Message, frozen=True, tag=19):
-    """Says on which direct ``paths`` peers can read a ``view`` of the rank's cache.
+    """Tells the sidecar on which GPU-to-GPU ``paths`` peers can read a set of the rank's KV cache arrays.
 
     Attributes:
-        token: Differs for each cache, so that a peer notices a restart.
-        spare: The block that holds the test pattern.
-        description: What a NIXL reader needs. Sidecars do not parse it.
-        group: The cache group whose block table the view uses.
-        layout: That of the view, as JSON, unless it is view 0.
+        token: An ID that differs for each cache, so that a peer notices a restart.
+        spare: The block that holds the test pattern with which peers verify a path.
+        description: The metadata that a peer needs to read the arrays by NIXL. Sidecars do not parse it.
+        view: The index of this set of arrays. An ordinary cache has only view 0.
+        group: The KV cache group whose block table addresses the arrays.
+        layout: The layout of the arrays as JSON. It is not needed for view 0, which has the layout of the rank's pool.
     """
 
     token: int
@@ -426,10 +467,10 @@ class Exposed(Message, frozen=True, tag=19):
 
 
 class Resident(Message, frozen=True, tag=20):
-    """Reports that an offer's blocks from index ``first`` on are computed, and which ``blocks`` of the device cache hold them.
+    """Reports that a prompt's blocks from index ``first`` on are computed, and which ``blocks`` of the GPU cache hold them.
 
-    Empty ``blocks`` mean that no direct path can read them. With cache groups, the last message also has the block tables of all
-    ``other_groups``.
+    If ``blocks`` is empty, GPU-to-GPU transfers cannot read this prompt. If the cache has several groups, ``blocks`` belong to
+    the first, and the prompt's last message has the block tables of the others in ``other_groups``.
     """
 
     key: int
@@ -458,15 +499,17 @@ FromRank: TypeAlias = (
 )
 
 
-# --- from a sidecar to its rank -------------------------------------------------------------------------------------------
+# --- Messages from a sidecar to its engine rank ---
 
 
 class Stage(Message, frozen=True, tag=30):
-    """Asks the rank to download the [first, end) ``runs`` of an offer's blocks to staging slots.
+    """Asks the rank to copy some of a prompt's blocks from its GPU to staging slots in host memory.
 
-    With ``pieces``, the run counts the slots into which those are packed.
-
-    ``is_computed`` means that the pieces lie before the ``end_token`` of :class:`Pages`, and so wait for no kernel.
+    Attributes:
+        runs: The [first, end) ranges of the prompt's blocks to copy.
+        pieces: If set, the rank packs these parts of blocks into consecutive slots, and ``runs`` selects among those slots.
+        is_computed: Whether the rank has already reported the tokens of ``pieces`` as computed, so that the copy need not wait
+            for a kernel.
     """
 
     key: int
@@ -484,16 +527,19 @@ class Unstage(Message, frozen=True, tag=31):
 
 
 class Drained(Message, frozen=True, tag=32):
-    """Tells the rank to free the prefetched slots that begin at the offer's block ``first``, which every reader has received."""
+    """Tells the prefill rank to free a range of staging slots, because every decode rank has received their KV.
+
+    The range is the one that the rank staged in advance, starting at the prompt's block ``first``.
+    """
 
     key: int
     first: int
 
 
 class Watched(Message, frozen=True, tag=33):
-    """Tells the rank that a transfer waits for this offer, so that it reports each layer and download without delay.
+    """Tells the prefill rank that a transfer waits for this prompt, so that it reports each ready layer or block at once.
 
-    The readers already have the [first, end) runs of positions in ``unwanted``.
+    ``unwanted`` has the [first, end) ranges of blocks that the decode ranks already have, and that need not be staged.
     """
 
     key: int
@@ -501,7 +547,10 @@ class Watched(Message, frozen=True, tag=33):
 
 
 class Released(Message, frozen=True, tag=34):
-    """The offer has ended, and no transfer reads its blocks or slots. ``is_direct`` is None if it had no transfer."""
+    """Tells the prefill rank that a hand-off has ended, and that no transfer reads its blocks or staging slots any more.
+
+    ``is_direct`` says whether all transfers went from GPU to GPU, and is None if there was no transfer.
+    """
 
     key: int
     reports: tuple[HandoffReport, ...] = ()
@@ -510,7 +559,10 @@ class Released(Message, frozen=True, tag=34):
 
 
 class Expected(Message, frozen=True, tag=35):
-    """The response to :class:`Expect`: the note in the first request for ``name``, or the error that ended the hand-off."""
+    """Tells a prefill rank that a decode rank has requested the hand-off ``name``, in response to :class:`Expect`.
+
+    ``note`` has the opaque bytes that came with the first request. ``error`` is set instead if the hand-off has already ended.
+    """
 
     name: RequestId
     note: bytes = b""
@@ -518,7 +570,7 @@ class Expected(Message, frozen=True, tag=35):
 
 
 class Opened(Message, frozen=True, tag=36):
-    """Tells the rank which grant the sidecar has opened for a :class:`Fill`."""
+    """Tells the decode rank which write permission (grant) the sidecar has opened for its receive operation ``id``."""
 
     id: int
     grant: GrantId

@@ -24,7 +24,8 @@ class Names:
     """
 
     def __init__(self) -> None:
-        self._ended: dict[RequestId, bool] = {}  # Maps each ended hand-off to whether a new offer of its name is refused.
+        # Maps the name of each ended hand-off to whether the rank is barred from using that name again.
+        self._ended: dict[RequestId, bool] = {}
         self._causes: dict[RequestId, KvferryError] = {}
         self._notes: dict[RequestId, bytes] = {}
         self._expected: set[RequestId] = set()
@@ -33,16 +34,16 @@ class Names:
         return name in self._ended
 
     def keep_cause(self, name: RequestId, error: KvferryError) -> None:
-        """Remember why an offer has failed, because some of its readers arrive later and need to know."""
+        """Remember why a hand-off has failed, so that decode ranks whose requests arrive later can be told the cause."""
         _put_bounded(self._causes, name, error)
 
     def get_cause(self, name: RequestId) -> KvferryError | None:
         return self._causes.get(name)
 
     def admit(self, name: RequestId, *, is_unique: bool, is_repeat: bool = False) -> bool:
-        """Return whether a hand-off may be offered under ``name``, which a decode rank may already have declined.
+        """Return whether the prefill rank may start a hand-off called ``name``, which a decode rank may already have cancelled.
 
-        A declined name stays refused if it ``is_unique``. Otherwise only its next offer is refused.
+        If ``is_unique`` is set, a cancelled name stays refused. Otherwise it is refused only once.
         """
         if is_repeat and name in self._ended:
             return False

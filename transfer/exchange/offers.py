@@ -1,7 +1,8 @@
-"""The prefill side's state machine: matches requests with one rank's offers, and decides what to transfer when. Pure (no I/O).
+"""The prefill sidecar's state machine, which decides what KV to transfer to which decode rank, and when. Pure (no I/O).
 
-A request's grant is filled in token order, by one push for each run of blocks that has become readable. An offer ends when all
-readers are served or one fails, and is released once no push reads it. Whatever depends on its kind is in its policy.
+An *offer* is a prompt's KV on one prefill rank. A request for it is served in token order, by one transfer (a *push*) for each
+range of blocks that has become readable. An offer ends when all its decode ranks (*readers*) are served or one fails. The rank
+may free its blocks once no transfer reads them. :mod:`.kinds` has the rules that differ between vLLM and the Python client.
 """
 
 from __future__ import annotations
@@ -65,12 +66,14 @@ from kvferry.types import BlockId, DevicePath, Incarnation, NodeAddress, NodeId,
 __all__ = ["OfferTable"]
 
 _MAX_SENDS = 4096
-# Two instances that prefill for each other can both run out of blocks. Only expiry breaks that deadlock, so renewals must end.
+# Decode ranks can have computed KV kept for at most this many times keep_seconds. Two instances that prefill for each other can
+# both run out of blocks, and only the expiry of that KV breaks the deadlock.
 _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
-# Each request covers a fraction of an offer. The offer is fully served once these add up to 1, less a rounding error.
+# Each request covers a fraction of a hand-off. The hand-off is complete once the fractions reach this sum, which is 1 less a
+# margin for rounding.
 _WHOLE = 1 - 1e-9
-# The placeholder address of a decode rank whose request has no ticket, and therefore names no address.
+# Failure reports use this address for a decode rank whose request has no destination blocks, and therefore no address.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
 
@@ -91,9 +94,11 @@ class _Offer(Struct, eq=False):
     deadline: float = inf
     has_readers: bool = False
     is_watched: bool = False
-    is_direct: bool | None = None  # This is True if all transfers took a direct path, and None before the first.
+    # Whether all transfers of this prompt went from GPU to GPU. It is None before the first transfer.
+    is_direct: bool | None = None
     is_closed: bool = False
-    is_aborted: bool = False  # An offer that either side ended on purpose is not counted as a failure of the link.
+    # Whether either side ended the hand-off on purpose, in which case it is not counted as a failure of the network link.
+    is_aborted: bool = False
     error: KvferryError | None = None
 
 
@@ -106,13 +111,13 @@ class _Ahead(Struct):
 
 
 class _Send(Struct, eq=False):
-    """The progress of a decode rank's request.
+    """The prefill sidecar's progress in serving one request of a decode rank.
 
-    The ticket's tokens before ``cursor`` have arrived, and those up to ``end`` are in the current push.
+    The requested tokens before ``cursor`` have been delivered, and those from there to ``end`` are in the current transfer.
 
     Attributes:
-        credited: For a watch, the offer's tokens that its reader has asked for.
-        unsent: For a direct request, which may be served out of order, the ticket's tokens that have not arrived.
+        credited: For a WATCH request, the token ranges that the same decode rank has since asked to be sent.
+        unsent: For a GPU-to-GPU request, which may be served out of order, the token ranges that have not been delivered.
     """
 
     action: Wait
@@ -139,16 +144,21 @@ class _Send(Struct, eq=False):
 
 
 class OfferTable:
-    """The offers of the rank at ``address``, whose pool has ``layout`` and stages up to ``max_staged`` blocks at a time."""
+    """Tracks the prompts whose KV the prefill rank at ``address`` can send (its offers), and the requests for them.
+
+    The rank's pool has ``layout``. The rank copies at most ``max_staged`` blocks from its GPU to host memory at a time.
+    """
 
     def __init__(self, address: NodeAddress, layout: Layout, max_staged: int) -> None:
-        self.exposed: dict[int, m.Exposed] = {}  # Maps each view of the rank's cache to how direct paths can read it.
+        # Maps the index of each set of KV cache arrays (a view) to how GPU-to-GPU transfers can read it.
+        self.exposed: dict[int, m.Exposed] = {}
         self._address = address
         self._layout = layout
         self._size = layout.block_tokens
         self._max_staged = max_staged
         self._offers: dict[int, _Offer] = {}
-        self._named: dict[RequestId, _Offer] = {}  # Only offers that are still open can be found by name.
+        # Indexes the hand-offs by name. One that has ended is removed at once, even if its transfers are still aborting.
+        self._named: dict[RequestId, _Offer] = {}
         self._names = Names()
         self._sends: dict[int, _Send] = {}
         self._waiting: dict[RequestId, dict[int, _Send]] = {}
@@ -167,14 +177,17 @@ class OfferTable:
         return name in self._named
 
     def handle(self, event: object, now: float) -> list[Command]:
-        """Apply a rank's message, an action or an event of :mod:`.sends`. Raises ProtocolError if a message is invalid."""
+        """Apply a prefill rank's message, a peer's request or an I/O event, and return the commands to execute.
+
+        Raises ProtocolError if the rank's message is invalid.
+        """
         self._now = now
         self._commands = []
         _HANDLERS[type(event)](self, event)
         return self._commands
 
     def close(self, error: KvferryError, now: float) -> list[Command]:
-        """End all offers and fail all requests, because the rank has left."""
+        """End all hand-offs and fail all requests for KV, because the prefill rank has disconnected."""
         self._now = now
         self._commands = []
         for offer in list(self._offers.values()):
@@ -195,7 +208,7 @@ class OfferTable:
         hold_true(self._waiting.keys().isdisjoint(self._named), "no request waits for an open offer")
         hold_true(len(self._sends) <= _MAX_SENDS, "requests are bounded")
 
-    # --- events, of which those for an offer or request that has ended are ignored ------------------------------------------
+    # --- Event handlers. They ignore events for a hand-off or request that has already ended. ---
 
     def _take_staged(self, event: m.Staged) -> None:
         if (send := self._staging.pop(event.job, None)) is None:
@@ -220,7 +233,7 @@ class OfferTable:
                 send.offer.is_aborted = True
             self._abandon(send, make_receiver_error(send.request.name))
 
-    # --- offers -------------------------------------------------------------------------------------------------------
+    # --- Methods that track the prompts whose KV the prefill rank offers ---
 
     def _open(self, terms: m.Offer) -> None:
         if terms.key in self._offers or not terms.lengths or sum(terms.lengths) > m.MAX_BLOCKS:
@@ -237,7 +250,8 @@ class OfferTable:
         )
         if terms.name in self._waiting:
             for send in list(self._waiting[terms.name].values()):
-                # Check that the request still waits, because matching an earlier one may have ended the offer.
+                # Check that the request still waits, because an earlier request in this loop may have ended the hand-off and
+                # failed the others.
                 if send.state is SendState.WAITING:
                     self._match(send, offer)
 
@@ -286,8 +300,8 @@ class OfferTable:
 
     def _release_if_idle(self, offer: _Offer) -> None:
         if offer.is_closed and not offer.sends and self._offers.pop(offer.terms.key, None) is not None:
-            # An offer with a negative key is a direct path's test pattern, which is reported to neither the rank nor the
-            # statistics.
+            # A negative key stands for the test pattern that verifies a GPU-to-GPU path. It is no prompt, so its end is reported
+            # to neither the rank nor the statistics.
             if offer.terms.key < 0:
                 return
             self._commands.append(m.Released(offer.terms.key, tuple(offer.reports), offer.error, offer.is_direct))
@@ -303,7 +317,7 @@ class OfferTable:
         self._commands.append(Record(report, error, offer.terms.namespace, tally.trace, tally.started_at))
 
     def _decline(self, kind: Kind, name: RequestId, side: str) -> None:
-        """End a hand-off, whether or not it has been offered."""
+        """Cancel the hand-off ``name`` and fail its requests, even if the prefill rank has not announced its KV yet."""
         policy = POLICIES[kind]
         if (offer := self._named.get(name)) is not None:
             offer.is_aborted = True
@@ -323,7 +337,7 @@ class OfferTable:
             self._names.keep_cause(offer.terms.name, make_refusal(offer.terms.name, "it was released after keep_seconds"))
         self._device_failures = {peer: failure for peer, failure in self._device_failures.items() if failure[0] > self._now}
 
-    # --- requests -----------------------------------------------------------------------------------------------------
+    # --- Methods that serve the requests of decode ranks ---
 
     def _take_send(self, action: Send) -> None:
         is_staged = action.request.path is DevicePath.STAGED and not action.request.view
@@ -348,7 +362,7 @@ class OfferTable:
             self._commands += self._names.add_note(name, note)
 
     def _admit(self, action: Wait, ticket: Ticket | None = None) -> None:
-        """Match a request with its offer, or let it wait for one."""
+        """Match a decode rank's request with the prompt's KV, queue it until the prefill starts, or refuse it."""
         call = action.call
         request = action.request
         name = action.request.name
@@ -366,7 +380,10 @@ class OfferTable:
                 self._match(send, offer)
 
     def _admit_direct(self, call: int, request: Request, ticket: Ticket) -> bool:
-        """Refuse a request for a direct path that this rank cannot serve. If it asks for the path's test pattern, offer that."""
+        """Return whether this rank can serve a GPU-to-GPU request, and respond with an error if it cannot.
+
+        If the request asks for the test pattern that verifies the path, make that pattern available as if it were a prompt's KV.
+        """
         exposed = self.exposed.get(request.view)
         if obstacle := find_obstacle(exposed, request, ticket):
             self._commands.append(Respond(call, Answer(error=make_path_error(request.path, obstacle), may_retry=True)))
@@ -390,7 +407,8 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # A decode rank counts as a reader from its first WATCH request, because it then reserves staging slots for the blocks.
+        # Even a WATCH request, which only asks for progress, counts as reading the KV, because the decode rank then reserves
+        # staging slots for the blocks.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -418,7 +436,11 @@ class OfferTable:
             self._note_credit(send, offer, ticket)
 
     def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Record which tokens a reader has requested, and announce the further blocks that were withheld until it did."""
+        """Record which tokens a decode rank has requested, and tell it about further available blocks.
+
+        Blocks that are still being computed are announced only after it has requested the finished ones, so as not to delay
+        those.
+        """
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
             if isinstance(watch.action, Watch) and watch.request.reader == send.request.reader:
@@ -426,7 +448,7 @@ class OfferTable:
                 self._promise(watch, offer)
 
     def _reject(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
-        """Fail an offer that does not match a request, and count it as a failed transfer although nothing was sent."""
+        """Fail a hand-off whose KV does not fit a request, and count it as a failed transfer although nothing was sent."""
         target = send.ticket.target if send.ticket else _UNKNOWN_READER
         offer.tallies.setdefault(target, Tally(self._now, send.request.trace))
         self._close(offer, error)
@@ -445,7 +467,7 @@ class OfferTable:
         return is_disjoint and ours.total_layers == theirs.total_layers
 
     def _advance(self, send: _Send, offer: _Offer) -> None:
-        """Take the next step of a request that has found its offer, if the blocks that it needs are available."""
+        """Stage, send or confirm the next part of a decode rank's request, if the blocks that it needs are available."""
         request = send.request
         ticket = send.ticket
         if isinstance(send.action, Finish):
@@ -484,7 +506,8 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
-        # Announce the tokens that can be read before the prefill ends first, even to a decode rank that asks only afterwards.
+        # A decode rank that reshards the KV states no block count. Tell it how many leading tokens are computed before sending
+        # the final response, even if the prefill has already ended.
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._commands.append(Respond(send.call, Answer(promised=send.promised)))
@@ -500,11 +523,17 @@ class OfferTable:
             self._commands.append(Respond(send.call, Answer(promised=promised, allows_offset=self._allows_offset(request))))
 
     def _allows_offset(self, request: Request) -> bool:
-        """Return whether a decode rank may leave its cached blocks out of its requests, as token positions are not needed."""
+        """Return whether a decode rank may leave the prompt's earlier blocks out of its requests.
+
+        It may unless block sizes differ or layers have sliding windows, because only those cases need absolute token positions.
+        """
         return request.block_tokens == self._size and not self._layout.windows
 
     def _choose_source(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Send the next part of the requested KV, or have the rank download it first. Do nothing if it is not computed yet."""
+        """Send the next part of the requested KV, or first have the rank copy it from the GPU to host memory.
+
+        If that part is not computed yet, the request keeps waiting.
+        """
         try:
             source = self._find_source(send, offer, ticket, send.cursor)
         except ConfigError as error:
@@ -533,13 +562,13 @@ class OfferTable:
         return choose_source(offer.pages, send.reading, ticket, request.first_block * self._size, cursor, max_staged, uses_device)
 
     def _watch_pages(self, offer: _Offer, unwanted: tuple[Run, ...] = ()) -> None:
-        """Have the rank report each finished layer and download without delay, and not download the ``unwanted`` positions."""
+        """Ask the prefill rank to report each ready layer or block at once, and not to stage the block ranges in ``unwanted``."""
         if not offer.is_watched:
             offer.is_watched = True
             self._commands.append(m.Watched(offer.terms.key, unwanted))
 
     def _stage_ahead(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Have the next segment downloaded during the current push, unless it is already in staging slots."""
+        """Have the rank copy the next segment from its GPU while the current one is sent, unless it is in host memory already."""
         if send.request.pieces:
             return
         # Ignore a staging pool that is too small for the next segment. That error is reported when the segment is due.
@@ -565,7 +594,10 @@ class OfferTable:
             self._push(send, resident.get_blocks(source.runs))
 
     def _choose_group_blocks(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Send a cache group's computed but unsent blocks on a direct path. The two block tables are aligned at their ends."""
+        """Send a KV cache group's computed but unsent blocks from GPU to GPU.
+
+        If the decode rank requests fewer blocks than the prefill rank has in that group, it gets the last ones.
+        """
         group = self.exposed[send.request.view].group
         size = ticket.layout.block_tokens
         num_wanted = len(ticket.grant.blocks)
@@ -581,7 +613,7 @@ class OfferTable:
             self._push(send, blocks)
 
     def _fail_path(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
-        """Fail a direct request but keep its offer, so that the reader can try another path."""
+        """Fail a GPU-to-GPU request but keep the prompt's KV, so that the decode rank can retry on another path."""
         request = send.request
         ticket = send.ticket
         self._move(send, SendEvent.FAILED)
@@ -612,7 +644,8 @@ class OfferTable:
         tally.begin(self._now)
         grant = ticket.grant
         if send.request.segment_blocks and send.end < grant.tokens and send.source is not PageState.ON_DEVICE:
-            # GPUDirect transfers skip this download of the next segment, because they may have to be repeated through staging.
+            # Copy the next segment to host memory while this one is sent. GPUDirect transfers skip that, because after a failure
+            # the current segment has to be staged and sent again.
             self._stage_ahead(send, offer, ticket)
         if (send.cursor, send.end) != (grant.cached_tokens, grant.tokens):
             targets = grant.blocks[: -(-send.end // ticket.layout.block_tokens)]
@@ -668,7 +701,8 @@ class OfferTable:
             backoff = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else _DEVICE_BACKOFF_SECONDS
             self._device_failures[ticket.target] = self._now + backoff, error.why or error.what
         else:
-            # The receiver has revoked its grant, and its Cancel message has not arrived yet.
+            # This error means that the receiver has cancelled, although its Cancel message has not arrived yet. Count it as an
+            # abort, not as a failed transfer.
             if isinstance(error, StaleGrantError):
                 offer.is_aborted = True
                 error = offer.policy.explain_stale_grant(offer.terms.name, error)
@@ -681,15 +715,15 @@ class OfferTable:
             self._commands += [m.Drained(offer.terms.key, first) for first in drained]
 
     def _serve(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Confirm a request whose pages have all arrived, and end the offer if it was the last."""
+        """Respond with success to a request whose pages have all been delivered. End the hand-off once all its KV is served."""
         request = send.request
         terms = offer.terms
         grant = ticket.grant
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # A direct transfer of one part of the cache does not count toward completing the offer. The staged requests or the FINISH
-        # request that the decode rank sends afterwards do.
+        # A GPU-to-GPU transfer of a single cache group does not count toward completing the hand-off. The decode rank completes
+        # it afterwards, with requests for staged KV or with a FINISH request.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
@@ -726,7 +760,7 @@ class OfferTable:
         self._commands.append(Respond(send.call, answer))
 
     def _abandon(self, send: _Send, error: KvferryError) -> None:
-        """Fail a request and its whole hand-off, because a reader does not retry."""
+        """Fail a request and its whole hand-off, because the decode rank will not repeat the request."""
         offer = send.offer
         request = send.request
         self._fail(send, error)

@@ -1,4 +1,4 @@
-"""Tracks where the blocks of one offer can be read, and when their staging slots can be returned. Pure (no I/O)."""
+"""Tracks where the sidecar can read each block of a prompt's KV, and when staging slots can be freed. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _READABLE = bytes([PageState.READY, PageState.ON_DEMAND, PageState.ON_DEVICE])
 
 
 class PageTable:
-    """The state and location of each of an offer's ``num_blocks`` blocks.
+    """The state and location of each of the ``num_blocks`` blocks of a prompt that a prefill rank hands off.
 
     A run is a [first, end) range of indices into those blocks, or of tokens if the parameter is called ``token_runs``.
     """
@@ -27,11 +27,11 @@ class PageTable:
         self._states = bytearray(num_blocks)
         self._blocks = [0] * num_blocks
         self._leases: dict[int, int] = {}  # Maps the first block of each range that occupies staging slots to that range's end.
-        self._served: list[Run] = []  # Each entry is a range of tokens that one reader has received or does not need.
+        self._served: list[Run] = []  # Each entry is a range of tokens that one decode rank has received or does not need.
         self.resident: PageTable | None = None
-        """The offer's block IDs in the rank's device cache, from which direct paths read."""
+        """The prompt's block IDs in the rank's GPU cache, from which GPU-to-GPU transfers read."""
         self.is_scattered = False
-        """Whether direct paths cannot read the offer, because the layers of some block have different block IDs."""
+        """Whether GPU-to-GPU transfers cannot read the prompt, because the layers of some block have different block IDs."""
         self.end_token = 0
         """The number of leading tokens that decode ranks with another sharding may read before the prefill has finished."""
         self._other_groups: tuple[tuple[int, ...], ...] = ()
@@ -45,7 +45,7 @@ class PageTable:
         return PageState.UNKNOWN not in self._states and PageState.COMPUTING not in self._states
 
     def update(self, pages: Pages) -> None:
-        """Apply a rank's report of block states. Raises ProtocolError if the message does not fit the offer."""
+        """Apply a rank's report of block states. Raises ProtocolError if its range or block count is invalid."""
         first = pages.first
         end = pages.first + pages.count
         if end > len(self._states) or len(pages.blocks) != pages.count * (pages.state in _ADDRESSED):
@@ -67,9 +67,10 @@ class PageTable:
         self._other_groups = event.other_groups or self._other_groups
 
     def list_resident(self, group: int) -> tuple[Sequence[int], int] | None:
-        """Return the leading computed blocks of a cache group and the length of its table, or None if that is not known yet.
+        """Return the GPU block IDs of a KV cache group's leading computed blocks, and the group's total block count.
 
-        Any chunk of the prefill may have written the further groups, so they wait for all of the first.
+        Return None if they are not known yet. Groups other than 0 are available only once group 0 is fully computed, because any
+        chunk of the prefill may write them.
         """
         if (resident := self.resident) is None or (group and not resident.is_promised):
             return None
@@ -130,7 +131,7 @@ class PageTable:
         size = self.block_tokens
         for first, end in self._leases.items():
             is_served = _sum_overlaps(self._served, first * size, end * size) >= num_readers * (end - first) * size
-            # The offer's last block stays staged, because it may be sent again to pad a reader's larger block.
+            # The prompt's last block stays staged, because it may be sent again as padding if the decode rank has larger blocks.
             if is_served and end < len(self._states) and not _sum_overlaps(in_use, first, end):
                 drained.append(first)
         for first in drained:

@@ -1,8 +1,9 @@
-"""Decides how many of an offer's blocks to announce as available to a decode rank that receives by staging. Pure (no I/O).
+"""Decides how many of a prompt's blocks to announce as available to a decode rank that stages its KV. Pure (no I/O).
 
-A reader gives one credit for everything that is promised. A credit is filled in order, and its end is uploaded only once it is
-complete. Blocks that can be read now would thus wait for the kernels of the others, so they are promised first. The others follow
-as soon as the reader has asked for those, which still leaves time for their credit to arrive before they are computed.
+The decode rank asks for all announced blocks in one request. That request is served in order, and its last part is copied to the
+GPU only once all of it has arrived. Finished blocks would thus wait for blocks whose kernels are still running, so the finished
+ones are announced first. The others are announced as soon as the decode rank has requested the finished ones, which still leaves
+time for its second request to arrive before they are computed.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ def limit_promise(
     """Return how many blocks of each cache group to announce to a decode rank, or None if all may be announced.
 
     Args:
-        missing: The tokens that the reader lacks in each group.
-        block_tokens: The reader's block size.
-        previous: Its latest promise, which is empty at first.
-        credited: The tokens that it has asked for.
+        missing: The token range that the decode rank lacks in each group.
+        block_tokens: The decode rank's block size.
+        previous: The block counts that were last announced to it, or empty if there were none.
+        credited: The token ranges that it has already requested.
     """
     counts = []
     awaits_credit = False

@@ -1,7 +1,8 @@
-"""Checks that a request fits an offer, and locates the requested tokens among the offer's positions. Pure (no I/O).
+"""Checks that a decode rank's request fits a prefill rank's KV, and locates the requested tokens in it. Pure (no I/O).
 
-A reader lists the cached blocks of all KV cache groups first and the missing ones after them, so that its grants cover one
-token range. A *run* is a [first, end) range.
+The two ranks order their blocks differently. The prefill rank lists one KV cache group after another. The decode rank lists the
+cached blocks of all groups first and the missing ones after them, so that it can request one contiguous token range. A *run* is a
+[first, end) range.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ Run = tuple[int, int]
 
 
 class Reading(Struct, frozen=True):
-    """The tokens of an offered prompt that a decode rank has not cached, and therefore requests.
+    """The tokens of a prompt that a decode rank has not cached, and therefore requests.
 
     Attributes:
-        first: The reader's first missing token.
-        missing: For each group, the run of the offer's tokens that the reader lacks. The last may exceed the offer, because
-            the unused end of the reader's last block must be written too.
-        cached: The runs of the offer's tokens that the reader has.
+        first: The first missing token, in the decode rank's numbering.
+        missing: For each KV cache group, the [first, end) range of the prefill rank's tokens that the decode rank lacks. The last
+            range may extend past the prompt, because the unused end of the decode rank's last block must be written too.
+        cached: The ranges of the prefill rank's tokens that the decode rank already has.
     """
 
     first: int
@@ -38,7 +39,7 @@ class Reading(Struct, frozen=True):
     cached: tuple[Run, ...]
 
     def find_runs(self, first: int, end: int) -> list[Run]:
-        """Translate the decode rank's tokens [first, end) into ranges of token positions in the offer."""
+        """Translate the decode rank's tokens [first, end) into ranges of token positions in the prefill rank's blocks."""
         runs = []
         start = self.first
         for low, high in self.missing:
@@ -49,9 +50,9 @@ class Reading(Struct, frozen=True):
 
 
 def locate(offer: Offer, block_tokens: int, request: Request, ticket: Ticket | None) -> Reading:
-    """Return the tokens that ``request`` reads from an offer with blocks of ``block_tokens``.
+    """Return which tokens of a prefill rank's KV (``offer``) a decode rank's ``request`` needs.
 
-    Raises KvferryError if they do not fit.
+    ``block_tokens`` is the prefill rank's block size. Raises KvferryError if the request's blocks do not fit that KV.
     """
     theirs = ticket.layout.block_tokens if ticket else request.block_tokens or block_tokens
     if ticket is not None:
@@ -116,7 +117,10 @@ def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Tic
 
 
 def _count_missing(offer: Offer, request: Request) -> Sequence[int]:
-    """Return the number of trailing blocks that the reader lacks in each group. Version 0.1 sends only their sum."""
+    """Return the number of trailing blocks that the decode rank lacks in each KV cache group.
+
+    Peers that run kvferry 0.1 send only the total, from which the counts are then inferred.
+    """
     lengths = offer.lengths
     total = request.num_blocks - request.num_cached
     limits: Sequence[int] = request.num_missing

@@ -1,4 +1,4 @@
-"""The states and commands of :class:`~.offers.OfferTable`, and its events other than :mod:`.actions` and messages.
+"""The request states, I/O events and commands of the prefill sidecar's state machine, :class:`~.offers.OfferTable`.
 
 Pure (no I/O).
 """
@@ -37,9 +37,9 @@ class SendState(IntEnum):
     """The state of one request on the prefill sidecar."""
 
     WAITING = auto()
-    """The prompt has not been offered."""
+    """The request waits for the prefill rank to announce that the prompt's prefill has started."""
     MATCHED = auto()
-    """The request has found its offer, and waits for blocks to become readable."""
+    """The prompt's prefill has started, and the request waits for its blocks to become readable."""
     STAGING = auto()
     PUSHING = auto()
     ABORTING = auto()
@@ -95,9 +95,9 @@ class Respond(Struct, frozen=True):
 
 
 class StartPush(Struct, frozen=True):
-    """Transfer the ticket's tokens from ``blocks``, of which ``num_layers`` leading layers are ready.
+    """Command to send KV from the local ``blocks`` to the receiver and destination blocks that ``ticket`` names.
 
-    ``key`` identifies the offer.
+    ``num_layers`` leading layers are ready so far. ``key`` is the prefill rank's ID for the prompt.
     """
 
     call: int
@@ -123,7 +123,7 @@ class AbortPush(Struct, frozen=True):
 
 
 class Record(Struct, frozen=True):
-    """Command to log, count and trace the KV that one decode rank has received of an offer."""
+    """Command to write the log entry, metrics and trace span for the transfer of a prompt's KV to one decode rank."""
 
     report: HandoffReport
     error: KvferryError | None

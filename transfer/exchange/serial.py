@@ -11,9 +11,11 @@ __all__ = ["Serial"]
 
 
 class Serial:
-    """Runs steps under one lock. A step that is started from within another is queued until that one has returned.
+    """Runs a state machine's event handlers (steps) under one lock.
 
-    Entering it as a context defers all steps to the end of the block. Do not nest that.
+    A step that is started from within another is queued until that one has returned.
+
+    A ``with`` block on this object holds the lock and defers all steps to its end. Such blocks must not be nested.
 
     Args:
         flush: Called under the lock after the last pending step, to send what the steps have produced in one write.
@@ -28,7 +30,10 @@ class Serial:
         self._is_running = False
 
     def run(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Run ``step`` before returning, unless this is called from another step or inside the context."""
+        """Call ``step`` under the lock.
+
+        From within another step or a ``with`` block on this object, queue it to run afterwards.
+        """
         with self._lock:
             if self._is_running:
                 self._steps.append((step, arguments))

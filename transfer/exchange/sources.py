@@ -20,7 +20,7 @@ __all__ = ["Source", "choose_resident", "choose_source"]
 
 
 class Source(Struct, frozen=True):
-    """The next part of a request to send: the ``runs`` of the offer's blocks that hold its unsent tokens up to ``end``."""
+    """The next part of a request to send: the ranges of source blocks (``runs``) that hold its unsent tokens up to ``end``."""
 
     state: PageState
     runs: list[Run]
@@ -30,9 +30,10 @@ class Source(Struct, frozen=True):
 def choose_source(
     pages: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int, max_staged: int, uses_device: bool
 ) -> Source | None:
-    """Return the longest run of whole blocks at ``cursor`` that can be read in one way, or None if there is none yet.
+    """Return the longest range of whole blocks from token ``cursor`` on that can all be read from the same kind of memory.
 
-    ``shift`` is the reader's token at which the grant starts. Raises ConfigError if ``max_staged`` blocks are too few.
+    Return None if no block is readable yet. ``cursor`` counts from the request's first destination block, which starts at the
+    decode rank's token ``shift``. Raises ConfigError if ``max_staged`` local blocks cannot hold one block of the decode rank.
     """
     ours = pages.block_tokens
     theirs = ticket.layout.block_tokens
@@ -63,7 +64,7 @@ def choose_source(
 
 
 def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int) -> Source | None:
-    """Return the longest run of whole blocks at ``cursor`` that a direct path can read, or None if there is none yet."""
+    """Return the longest range of whole blocks from token ``cursor`` on that is ready in the GPU cache, or None if none is."""
     runs = resident.cover(reading.find_runs(shift + cursor, shift + ticket.grant.tokens))
     ours = resident.block_tokens
     num_blocks = _count_leading(resident.get_states(runs), PageState.ON_DEVICE)
@@ -74,9 +75,10 @@ def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift
 def choose_any_resident(
     resident: PageTable, reading: Reading, ticket: Ticket, shift: int, unsent: Sequence[Run]
 ) -> tuple[int, Source] | None:
-    """Return the first part of the ``unsent`` tokens that a direct path can read, with the token at which it starts.
+    """Return the first part of the ``unsent`` tokens that is ready in the GPU cache, with the token at which it starts.
 
-    Each KV cache group proceeds by itself, because a window or state that precedes the others is computed last.
+    Each KV cache group is searched separately, because a sliding-window or recurrent-state group is computed last, and would
+    otherwise hold up the groups that are listed after it.
     """
     group_starts = list(accumulate([high - low for low, high in reading.missing], initial=reading.first - shift))
     size = resident.block_tokens

@@ -32,12 +32,16 @@ class Tally(Struct):
 
 
 def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, max_seconds: float = 1e12) -> HandoffReport:
-    """Combine reports. ``num_tokens`` replaces their padded token count unless it is 0, and ``detail`` extends theirs."""
+    """Combine the reports of several transfers into one.
+
+    ``num_tokens``, unless it is 0, replaces the reported token count, which includes padding. ``detail`` is appended to the last
+    report's explanatory text.
+    """
     last = reports[-1]
     if len(reports) == 1 and not detail and num_tokens in (0, last.tokens):
         return last
     return HandoffReport(
-        # The shortest name is the request's own, because later segments add a suffix.
+        # Report the shortest request ID, which is the original one. The transfers of later segments add a suffix to it.
         min([report.request for report in reports], key=len),
         last.source,
         last.target,

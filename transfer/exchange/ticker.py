@@ -1,4 +1,4 @@
-"""One timer for the deadlines of many exchanges, so that a request costs a sidecar one timer and not one per rank."""
+"""One timer that checks the hand-off deadlines of all ranks, so that a sidecar does not need a timer for each rank."""
 
 from __future__ import annotations
 
