@@ -40,7 +40,7 @@ class Signal(Enum):
     RECEIVER_LIMITED_MICROSECONDS = "receiver_limited_microseconds"
     THROTTLED_MICROSECONDS = "throttled_microseconds"
     PORTS_WITHOUT_COUNTERS = "ports_without_counters"
-    """RDMA ports whose counters cannot be read, so that a lack of evidence means nothing."""
+    """The number of RDMA ports whose counters cannot be read. Congestion and loss on those ports go unnoticed."""
 
 
 Counts = Mapping[Signal, int]
@@ -76,8 +76,9 @@ class _Rule:
     min_count: int = 3
 
 
-# The first match decides. A link that goes down also loses packets, and so does a full queue, but neither corrupts them.
-# RDMA's loss threshold is lower than TCP's, because go-back-N resends a whole window for each lost packet.
+# The first matching rule gives the cause, so the order matters. Flapping and congestion precede packet loss, because both also
+# lose packets. CRC errors precede congestion, because a full queue corrupts nothing. RDMA's loss threshold is lower than TCP's,
+# because go-back-N resends a whole window for each lost packet.
 _RULES = (
     _Rule(Cause.FLAPPING, Signal.LINK_DOWNED, "link-down events", min_count=1),
     _Rule(Cause.FLAPPING, Signal.CARRIER_CHANGES, "carrier changes", min_count=1),
@@ -99,14 +100,15 @@ _RULES = (
     _Rule(None, Signal.OUT_OF_BUFFER, "packets without a receive buffer", per=Signal.RECEIVED_PACKETS),
 )
 
-# mlx5 counts no packets in a pod that shares the device. Thresholds then assume 30 ms of traffic at 100 Gb/s.
+# The packet count that error ratios use if a port reports none, as mlx5 does in a pod that shares the device. It equals about 30
+# ms of traffic at 100 Gb/s.
 _ASSUMED_PACKETS = 100_000
 
 
 def classify(counts: Counts, ambiguous: Collection[Signal] = ()) -> Diagnosis:
     """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up.
 
-    The ``ambiguous`` signals are listed as evidence, but give no cause.
+    The ``ambiguous`` counters are listed as evidence, but never determine the diagnosed cause.
     """
     causes = []
     evidence = []

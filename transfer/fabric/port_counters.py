@@ -16,8 +16,8 @@ Reader = Callable[[str], int | None]
 
 _GROUPS = ("hw_counters", "counters")
 
-# Alternative names from Linux's drivers/infiniband. The first that a port has is used, because some drivers count an event in
-# both folders. Names that are joined by "+" are added up.
+# The names that Linux's RDMA drivers (drivers/infiniband) use for each counter. Only the first name that a port has is read,
+# because some drivers count an event in both counters/ and hw_counters/. Names that are joined by "+" are added up.
 _NAMES = {
     Signal.SENT_PACKETS: (
         "port_xmit_packets",
@@ -78,7 +78,10 @@ class PortCounters:
 
 
 def open_counters(folder: Path) -> Reader:
-    """Return a reader for one sample of a port. It takes a name such as ``hw_counters/tx_bytes``, and returns None if absent."""
+    """Return a function that reads a port's counter by name, such as ``hw_counters/tx_bytes``, or gives None if it is absent.
+
+    Open the counters again for each sample, because the function may read from a snapshot.
+    """
     if shows_counters(folder):
         return lambda name: _read_number(folder / name)
     values = netlink.read_rdma_counters(folder.parent.parent.name, int(folder.name)) if folder.name.isdecimal() else {}
@@ -86,7 +89,7 @@ def open_counters(folder: Path) -> Reader:
 
 
 def shows_counters(folder: Path) -> bool:
-    """Return whether sysfs has a port's counters. It has none in the other network namespaces that share a device."""
+    """Return whether sysfs has an RDMA port's counters. It lacks them in a network namespace that only shares the device."""
     return any((folder / group).is_dir() for group in _GROUPS)
 
 

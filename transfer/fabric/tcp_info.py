@@ -109,7 +109,8 @@ def _read_info(connection: _Connection) -> _Info | None:
     buffer = ctypes.create_string_buffer(_TCP_INFO.size)
     length = ctypes.c_uint32(_TCP_INFO.size)
     failed = _LIBC.getsockopt(connection.fd, socket.IPPROTO_TCP, socket.TCP_INFO, buffer, ctypes.byref(length))
-    if failed or _read_link(connection.fd) != connection.name:  # The descriptor may have been closed and reused.
+    # Check that the descriptor still refers to this socket, because its owner may have closed it and its number been reused.
+    if failed or _read_link(connection.fd) != connection.name:
         return None
     return _Info(*_TCP_INFO.unpack(buffer.raw))
 
