@@ -1,4 +1,6 @@
-"""Track the pages and checksums that each writer of one grant has delivered. Pure (no I/O).
+"""Track the pages and checksums that each sending rank (writer) has delivered to one set of destination blocks (grant).
+
+Pure (no I/O).
 
 A writer supplies the layers and heads that its rank shares with the receiving rank. Writers need not be known in advance: the
 grant is full when their disjoint shards add up to the receiver's.
@@ -26,9 +28,10 @@ _NOWHERE = Where()
 
 
 class _Writer(Struct):
-    """One writer's progress. ``checked`` holds the indices into the grant's blocks that need a checksum.
+    """The pages and checksums that one sending rank has delivered.
 
-    ``early`` has the checksums that arrived before their predecessors, by index into ``checked``.
+    ``checked`` has the indices of the destination blocks that need a checksum. ``early`` buffers the checksums that arrived out
+    of order, keyed by their position in ``checked``.
     """
 
     source: Layout | None
@@ -42,13 +45,15 @@ class _Writer(Struct):
 
 
 class Arrivals:
-    """The data received under one grant. A ``source`` is the writer's layout, or None if it holds the receiver's shard.
+    """The pages and checksums that have arrived for one grant, which is a permission to write some of the receiver's blocks.
+
+    In all methods, ``source`` is the sending rank's layout, or None if that rank has the same layers and heads as the receiver.
 
     Args:
-        own: The overlap of ``layout`` with itself, if the caller has it.
+        own: The result of ``find_overlap(layout)``, which a caller can pass to save recomputing it.
 
     Attributes:
-        num_missing: The rows (one head of one token in one layer) and required checksums that have not arrived.
+        num_missing: The number of rows (one head of one token in one layer) plus required checksums that have not arrived.
     """
 
     def __init__(self, layout: Layout, grant: Grant, own: Overlap | None = None) -> None:
@@ -82,7 +87,7 @@ class Arrivals:
     def find_complete_end(self) -> int:
         """Return the token up to which every head of every layer has arrived."""
         first = self._grant.cached_tokens
-        # A writer that supplies the receiver's whole shard is the grant's only writer.
+        # Fast path: a sender that supplies all of the receiver's layers and heads is the only one, so its progress is the result.
         if self._latest is not None and self._latest.shard is self._shard:
             return self._latest.pages.find_end(first)
         if sum([len(layers) * len(heads) for layers, heads in self._writers]) < self._layout.layers * self._layout.heads:
@@ -115,7 +120,10 @@ class Arrivals:
         self.num_missing -= num_rows
 
     def add_checksums(self, checksums: Sequence[int] | None, where: Where, source: Layout | None) -> bool:
-        """Record a writer's checksums, and return False if they are a duplicate or early. Raises ProtocolError for too many."""
+        """Record a sender's checksums. Return False if they are duplicates, or were only buffered because they are out of order.
+
+        Raises ProtocolError if there are more checksums than expected.
+        """
         writer = self._get_writer(source)
         num_missing = len(writer.checked) - len(writer.checksums)
         if num_missing and isinstance(checksums, PlacedChecksums):
@@ -135,7 +143,7 @@ class Arrivals:
         return True
 
     def list_unverified(self) -> list[Layout | None]:
-        """Return the sources whose checksums have not been compared with the received pages."""
+        """Return the layouts of the senders whose checksums have not been compared with the received pages."""
         return [writer.source for writer in self._writers.values() if writer.checked and not writer.is_verified]
 
     def verify(self, checksums: Sequence[int], source: Layout | None) -> None:
@@ -170,7 +178,7 @@ class Arrivals:
         return self._writers.get(self._shard if source is None else find_overlap(self._layout, source).shard)
 
     def _get_writer(self, source: Layout | None) -> _Writer:
-        """Return the writer of ``source``, which is added on first use."""
+        """Return the progress record of the sending rank whose layout is ``source``, and create it on first use."""
         if (writer := self._latest) is not None and writer.source is source:
             return writer
         shard = self._shard if source is None else find_overlap(self._layout, source).shard
@@ -185,7 +193,10 @@ class Arrivals:
 
 
 def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
-    """Return the checksums that are next in order, and buffer those that arrived early. Raises ProtocolError."""
+    """Return the checksums that are next in order, and buffer those that arrived early.
+
+    Raises ProtocolError if the checksums are not for the blocks that the receiver checks.
+    """
     checked = writer.checked
     num_received = len(writer.checksums)
     if placed.first_block not in checked or (first := checked.index(placed.first_block)) + len(placed) > len(checked):
@@ -199,9 +210,10 @@ def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequen
 
 
 def _is_retransmission(checksums: Sequence[int], received: tuple[int, ...]) -> bool:
-    """Return whether ``checksums`` repeats a full frame that is already in ``received``.
+    """Return whether ``checksums`` repeats a full message of MAX_CHECKSUMS values that is already in ``received``.
 
-    Only the last frame can be partial. Distinct full frames never match, because KV values depend on token position.
+    Only a sender's last message can be shorter. Two different messages never have equal checksums, because KV values depend on
+    token position.
     """
     starts = range(0, len(received), MAX_CHECKSUMS)
     return len(checksums) == MAX_CHECKSUMS and any(received[i : i + MAX_CHECKSUMS] == tuple(checksums) for i in starts)

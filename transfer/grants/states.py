@@ -25,7 +25,7 @@ __all__ = [
 
 
 class GrantState(Enum):
-    """Lifecycle state of a grant. :mod:`kvferry.transfer.grants` describes each state."""
+    """Lifecycle state of a grant, a sender's permission to write some blocks. :mod:`.table` describes each state."""
 
     GRANTED = auto()
     COMPLETING = auto()
@@ -95,7 +95,10 @@ TRANSITIONS: dict[tuple[GrantState, GrantEvent], GrantState] = {
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """Command to accept writes to the grant's writable extents only. Issued at most once per grant, before other commands."""
+    """Command to start accepting peers' writes, but only to the byte ranges that ``grant`` covers.
+
+    It is issued at most once per grant, before any other command.
+    """
 
     grant: Grant
 
@@ -121,14 +124,17 @@ class CheckPages:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """Notification that the grant can be adopted: all pages arrived, passed verification and can no longer be written."""
+    """Notification that the decode side may use the grant's blocks: all pages have arrived, are verified and cannot change."""
 
     grant: Grant
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Notification that the grant failed or was not adopted in time. Issued at most once per grant, never after adoption."""
+    """Notification that the grant has failed, or that the decode side did not take over its blocks in time.
+
+    It is issued at most once per grant, and never after the decode side has taken the blocks.
+    """
 
     grant: Grant
     error: KvferryError
@@ -136,7 +142,10 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class FreeBlocks:
-    """Command to free the blocks of ``owner``, which no write can still reach. Issued at most once, never after adoption."""
+    """Command to free the blocks of a failed grant, which ``owner`` holds and which no write can still reach.
+
+    It is issued at most once per grant, and never after the decode side has taken the blocks.
+    """
 
     owner: OwnerId
 

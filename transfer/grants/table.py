@@ -178,7 +178,7 @@ class GrantTable:
     def arrived(
         self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, now: float, source: Layout | None = None
     ) -> tuple[Command, ...]:
-        """Record a completed write of ``nbytes`` bytes that the writer tagged as ``span``.
+        """Record that a sender has written ``nbytes`` bytes, which hold the layers and tokens in ``span``.
 
         The grant fails if the write is unexpected, a duplicate, of the wrong size or past the deadline. Writes for a grant that
         has ended are ignored.
@@ -318,14 +318,19 @@ class GrantTable:
         return (Completed(entry.grant),)
 
     def _find_open_error(self, grant: Grant, uncached: int | None, writable: int) -> str:
-        """Return why ``grant`` cannot be opened, or an empty string. The other arguments are masks of its blocks."""
+        """Return why ``grant`` cannot be opened, or an empty string if it can.
+
+        ``uncached`` and ``writable`` are bit masks of block IDs: the grant's blocks after its cached prefix, and those that the
+        sender may write. ``uncached`` is None if an ID is outside the pool.
+        """
         if grant.grant in self._entries:
             return "its ID is already in use"
         layout = self._layout
         table = grant.blocks
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
-        first = grant.cached_tokens // layout.block_tokens  # Only cached blocks may repeat, or be shared with other grants.
+        # The blocks of the cached prefix are never written, so only they may be listed twice or be shared with other grants.
+        first = grant.cached_tokens // layout.block_tokens
         cached = to_mask(shorten_prefix(table, first), layout.blocks) if first else 0
         if uncached is None or cached is None:
             return f"a block ID is outside the pool of {layout.blocks} blocks"
