@@ -1,9 +1,10 @@
 """Compute page checksums, on a background thread unless they are small, so that transfer and control threads stay responsive.
 
-Sampled checksums advance with the layers, or with the blocks on a receiver that gets all layers at once, so little is left to
-hash at the end. They therefore miss a page that changes after it was hashed. The native core's threads take these steps and do
-not report back, so they cost Python no wake-up. ``--verify full`` hashes everything at the end, sliding windows need all pages,
-and layers of unequal size advance only by blocks.
+If only a sample of the blocks is verified, each layer is hashed as it becomes ready, so little is left to hash at the end. A
+receiver that gets all layers at once hashes block by block instead. Such checksums miss a page that changes after it was hashed.
+The native core's threads do this early hashing and do not report back, so they cost Python no wake-up. ``--verify full`` hashes
+everything at the end. Models with sliding windows are hashed only once all pages are ready, and those with layers of unequal size
+never layer by layer.
 """
 
 from __future__ import annotations
@@ -36,15 +37,16 @@ __all__ = ["Checks", "ChecksumCallback", "Checksummer", "RunningChecksums", "beg
 
 log = logging.getLogger(__name__)
 
-# Hashing this much takes about as long as waking another thread.
+# Up to this many bytes are hashed on the calling thread, because waking another thread would take about as long.
 _MAX_INLINE_BYTES = 512 << 10
-# A caller that has nothing else to wait for hashes this much itself. It is twice the sampled part of the largest frame.
+# A caller that waits only for the checksums hashes up to this many bytes on its own thread. That is twice what sampled
+# verification hashes of the largest single write.
 _MAX_AWAITED_BYTES = 16 << 20
 # Background hashing stops when at most this many bytes remain, which are hashed at the end of the transfer.
 _MAX_TAIL_BYTES = 128 << 10
 
 ChecksumCallback = Callable[[Sequence[int]], None]
-"""Callback that receives checksums in the order of the grant's checked blocks."""
+"""Callback that receives one checksum for each block that is selected for verification, in token order."""
 
 _Work = tuple[Grant, Callable[[], object]]
 
@@ -57,7 +59,7 @@ class Checks(Protocol):
 
         Args:
             blocks: Local blocks that hold the grant's tokens, in token order.
-            target: Layout of the pool that issued the grant.
+            target: Layout of the receiver's pool.
             grant: Selects the blocks to checksum.
             told: Receives the checksums. It is never called synchronously, or after :meth:`close`.
             pool: Overrides the layout of the local pool.
@@ -84,7 +86,8 @@ class Checksummer:
         self._thread: threading.Thread | None = None
         self._workers: native.HashWorkers | None = None
         self._is_closed = False
-        # The latest hand-off's geometry is kept, because looking it up by layouts is slow.
+        # Caches which layers and bytes the latest hand-off's checksums covered, because looking that up by its two layouts is
+        # slow.
         self._geometry: _Geometry | None = None
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
@@ -110,7 +113,7 @@ class Checksummer:
                 pass
 
     def submit(self, grant: Grant, work: Callable[[], object]) -> Future[None]:
-        """Like :meth:`post`, but return a future that is done once ``work`` has run."""
+        """Run ``work`` on the checksum thread, after all earlier work, and return a future that is done once it has run."""
         future: Future[None] = Future()
         self.post(grant, work)
         self.post(grant, lambda: future.set_result(None))
@@ -200,7 +203,8 @@ class RunningChecksums:
     def finish(self, on_done: ChecksumCallback, *, is_awaited: bool = False) -> Sequence[int] | None:
         """Return the checksums if little work remains. Otherwise return None, and call ``on_done`` on another thread.
 
-        ``is_awaited`` means that no transfer is left to overlap with, which makes more work worth doing on this thread.
+        ``is_awaited`` means that the transfer is over and waits only for the checksums. Background hashing then gains less, so
+        more bytes are hashed on the calling thread.
         """
         if (checksums := self.finish_inline(is_awaited=is_awaited)) is None:
             hashers = self._list_hashers()
@@ -220,7 +224,11 @@ class RunningChecksums:
         return [*self._parts, self._hasher]
 
     def _start(self, num_steps: int, min_bytes: int) -> None:
-        """Start hashing the first ``num_steps`` layers in the background, unless at most ``min_bytes`` are left to start."""
+        """Start hashing the first ``num_steps`` layers in the background.
+
+        Do nothing if the layers that are not being hashed yet have at most ``min_bytes``, which is too little to wake a thread
+        for.
+        """
         if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
             self._hasher = self._hasher or self._plan(self._grant)
             self._num_started = num_steps
@@ -248,9 +256,9 @@ class RunningChecksums:
 class _Geometry(NamedTuple):
     """The layers and bytes that checksums cover in a transfer between two layouts.
 
-    If the layers cannot be hashed in order, they are all hashed in one step.
+    ``num_steps`` is the number of layers if they can be hashed one after another, and otherwise 1.
 
-    ``pattern`` has the ranges of a whole block, if all blocks have the same.
+    ``pattern`` has the byte ranges to hash within a block, or is None if they differ between blocks.
     """
 
     pool: Layout
@@ -263,7 +271,11 @@ class _Geometry(NamedTuple):
 
 @lru_cache
 def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int, native.BlockPattern | None]:
-    """Return the hashing steps, shared layers, bytes per token and block pattern of a transfer between two layouts."""
+    """Return what checksums cover in a transfer between two layouts.
+
+    The result has the number of increments in which hashing can proceed, the number of layers that both layouts hold, the bytes
+    per token, and the byte ranges within a block (None if they differ between blocks).
+    """
     (layers, heads), cell_bytes, _ = find_overlap(pool, target)
     is_regular = layers and heads and pool.block_tokens == target.block_tokens and not (pool.windows or pool.layer_dims)
     pattern = _build_pattern(pool, target) if is_regular else None
@@ -280,7 +292,7 @@ def _narrow(grant: Grant, first_token: int, end_token: int) -> Grant:
 
 
 def begin_checksums(checks: Checks | None, pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> RunningChecksums | None:
-    """Return running checksums, or None if :meth:`Checks.start` has to compute them at the end.
+    """Return an object that hashes a hand-off's pages as they become ready, or None if they must be hashed at the end.
 
     Full verification is always done at the end, so that it also covers pages that change after they were reported.
     """

@@ -41,7 +41,7 @@ CHECKSUM_EVERY = {Verify.OFF: 0, Verify.SAMPLED: 64, Verify.FULL: 1}
 MAX_CHECKSUMS = 4096
 """Maximum number of checksums per frame. Longer lists are split so that every frame but the last is full."""
 
-_LAYOUT_CACHE_SIZE = 64  # Plans are cached for this many distinct target layouts.
+_LAYOUT_CACHE_SIZE = 64  # The byte ranges to checksum are cached for this many distinct receiver layouts.
 
 
 class Summed(NamedTuple):
@@ -56,7 +56,10 @@ class Summed(NamedTuple):
 
 
 class PlacedChecksums(tuple[int, ...]):  # noqa: SLOT001 - a tuple cannot have a slot for the attribute
-    """The checksums of consecutive checked blocks. ``first_block`` is the index of the first into the grant's blocks."""
+    """A sequence of block checksums with its position, so that the receiver can accept such sequences out of order.
+
+    ``first_block`` is the index, in ``Grant.blocks``, of the block that the first checksum covers.
+    """
 
     first_block: int
 
@@ -87,7 +90,7 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
     Args:
         pool: Layout of the local pool, on either the sender or the receiver.
         blocks: Local blocks that hold the grant's tokens, in token order.
-        target: Layout of the pool that issued the grant.
+        target: Layout of the receiver's pool.
         grant: Selects the blocks to checksum.
     """
     if not (chosen := find_whole_blocks(pool, blocks, target, grant)):
@@ -112,7 +115,10 @@ def find_whole_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def count_ordered_layers(pool: Layout, target: Layout) -> int:
-    """Return the number of layers if each checksum covers them in order and in equal parts, otherwise 0."""
+    """Return how many layers can be hashed one after another, or 0 if checksums cannot be computed layer by layer.
+
+    They can be if the receiver stores a block's layers consecutively, and all have the same size and no sliding window.
+    """
     outermost = next(axis for axis in target.order if axis is not Axis.BLOCK)
     is_uniform = not (pool.windows or pool.layer_dims)
     return len((pool.shard & target.shard).layers) if outermost is Axis.LAYER and is_uniform else 0
@@ -120,13 +126,15 @@ def count_ordered_layers(pool: Layout, target: Layout) -> int:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
-    """Return the ranges of block 0, and the stride by which those of any other whole block are shifted."""
+    """Return the byte ranges that the checksum of block 0 covers, and the stride in bytes from one block's ranges to the next."""
     grant = Grant(GrantId(0), Epoch(0), RequestId(""), (BlockId(0),), target.block_tokens, 0, 1)
     return _plan_blocks(pool, grant.blocks, target, grant), pool.strides[Axis.BLOCK]
 
 
 def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    if len(grant.blocks) > target.blocks:  # The grant is a segment of a prompt that exceeds a staging pool.
+    # A prompt that is received in segments can list more blocks than the receiver's staging pool has. Plan with a larger pool, so
+    # that every block index is valid.
+    if len(grant.blocks) > target.blocks:
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked = checked_blocks(target, grant)
     spaced = _make_spaced_layout(target)
@@ -136,13 +144,17 @@ def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> 
     offsets, target_offsets = ranges.offsets
     if target.layer_dims:
         target_offsets = _to_block_major(spaced, target_offsets)
-    target_order = np.argsort(target_offsets, kind="stable")  # A target block may span several smaller local blocks.
+    # Sort the ranges into the receiver's byte order, because one of its blocks may span several smaller local blocks.
+    target_order = np.argsort(target_offsets, kind="stable")
     ends = np.searchsorted(target_offsets[target_order], 2 * spaced.block_bytes * (np.asarray(checked, dtype=np.int64) + 1))
     return Summed(offsets[target_order], ranges.lengths[target_order], ends)
 
 
 def narrow_target(target: Layout, source: Layout | None) -> Layout:
-    """Return the ``target`` argument with which a receiver checksums only the shard that ``source`` wrote."""
+    """Return the receiver's layout ``target``, restricted to the layers and heads of the sender's layout ``source``.
+
+    The receiver uses the result to checksum only what that sender has written.
+    """
     return replace(source, order=target.order, block_tokens=target.block_tokens, blocks=target.blocks) if source else target
 
 
@@ -153,7 +165,11 @@ def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _make_spaced_layout(target: Layout) -> Layout:
-    """Return a block-major layout with twice the blocks. Using only its even blocks keeps runs from merging across blocks."""
+    """Return a block-major copy of ``target`` with twice as many blocks, for planning checksums.
+
+    The caller uses only the even blocks, so that the byte ranges of neighbouring blocks, which need separate checksums, never
+    merge.
+    """
     if target.layer_dims:  # A layout with layers of unequal size cannot be block-major, so the caller converts its offsets.
         return replace(target, blocks=2 * target.blocks, layer_order=tuple(range(target.layers)))
     order = (Axis.BLOCK, *(axis for axis in target.order if axis is not Axis.BLOCK))

@@ -23,13 +23,14 @@ class Coverage:
     """
 
     def __init__(self, layers: int) -> None:
-        # The list has the first layer of each group of equal layers, and then the end of the last group.
+        # Adjacent layers with equal token intervals form a band. The list has each band's first layer, and then the number of
+        # layers.
         self._band_starts = [0, layers]
         self._intervals: list[Bounds] = [()]
         self.cells = 0
 
     def claim(self, span: PagesReady) -> None:
-        """Add ``span``. If it overlaps the set, raise ProtocolError and leave the set unchanged."""
+        """Mark the layers and tokens in ``span`` as seen. If any was seen before, raise ProtocolError and change nothing."""
         first = span.first_token
         end = span.first_token + span.tokens
         starts = self._band_starts
@@ -39,7 +40,7 @@ class Coverage:
             self._intervals[0] = _insert_interval(self._intervals[0], first, end)
             self.cells += span.layers * span.tokens
             return
-        # Fast path: the span has the same tokens for the next layers.
+        # Fast path for layer-wise transfers: the new pages have the same tokens as the earlier ones, in the layers that follow.
         if self._intervals == [(first, end), ()] and starts[1] == span.first_layer and stop < starts[2]:
             starts[1] = stop
             self.cells += span.layers * span.tokens
@@ -65,7 +66,7 @@ class Coverage:
         return self._band_starts[1] if self._intervals[0] == (first, end) else 0
 
     def find_end(self, first: int) -> int:
-        """Return the end of the tokens that every layer covers from ``first`` on, which must be the lowest possible token."""
+        """Return the token up to which every layer has been seen without a gap. ``first`` must be the transfer's first token."""
         return min([bounds[1] if bounds and bounds[0] == first else first for bounds in self._intervals])
 
     def check_invariants(self) -> None:
@@ -79,7 +80,7 @@ class Coverage:
         hold_true(cells == self.cells, "the cell count matches the intervals")
 
     def _split_band(self, layer: int) -> int:
-        """Return the index of the band that starts at ``layer``, splitting a band if necessary."""
+        """Return the index of the group of layers (band) that starts at ``layer``, splitting an existing group if necessary."""
         index = bisect_left(self._band_starts, layer)
         if self._band_starts[index] != layer:
             self._band_starts.insert(index, layer)
@@ -87,7 +88,7 @@ class Coverage:
         return index
 
     def _merge_band(self, index: int) -> None:
-        """Merge the band at ``index`` into its predecessor if their intervals are equal."""
+        """Merge the group of layers (band) at ``index`` into the previous group if both have the same token intervals."""
         if 0 < index < len(self._intervals) and self._intervals[index] == self._intervals[index - 1]:
             del self._band_starts[index], self._intervals[index]
 
