@@ -1,6 +1,8 @@
 """Mirrors an engine's prefix cache from its KV events, so that routers know which prompts it has cached.
 
-An engine does this for the feed that it sends to routers, and a router does it for an engine without a feed. Read ``events``
-first, which applies the events to a ``tree``. A block's *name* is the engine's own hash of it. A *run* has the routers' hashes of
-consecutive blocks, and its *key* is the first of them.
+The mirror normally runs inside the engine, which streams its changes to routers. For an engine without that stream, the router
+keeps the mirror. Read ``events`` first, which applies the events to the data structure in ``tree``.
+
+Each block has two hashes: the engine's own, called its *name*, and one that routers can compute from a prompt's tokens. A *run*
+lists the router hashes of consecutive blocks, and the first of them is the run's *key*.
 """

@@ -27,17 +27,18 @@ _FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
 
 
 class EventReader:
-    """Follows one KV cache group of one data-parallel rank.
+    """Mirrors the cached blocks of one KV cache group of one data-parallel rank, from the engine's KV events.
 
     Args:
-        has_copies: The engine can cache a block twice, and reports each copy. vLLM does; SGLang's radix tree cannot.
-        group: The group to follow. By default it is the first whose events name full attention, because others skip blocks.
+        has_copies: Whether the engine can cache a block twice, and reports each copy. vLLM does; SGLang's radix tree cannot.
+        group: The group to mirror. The default is the first full-attention group, because the events of others omit blocks.
 
     Attributes:
-        tree: Is replaced whenever all blocks are dropped.
-        page_tokens: Tokens per block of the engine, or 0 until the first is stored.
-        is_complete: Every block since the cache was last empty is in the tree, with its true hash.
-        cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
+        tree: The mirrored blocks. It is replaced with a new object whenever all blocks are dropped.
+        page_tokens: The engine's block size in tokens, or 0 until it has stored a block.
+        is_complete: Whether the mirror has missed no block since the cache was last empty, and knows each block's whole prefix.
+        cleared_at: When the engine last dropped all blocks.
+        removed_at: When the engine last evicted any block.
     """
 
     def __init__(self, *, has_copies: bool, group: int | None = None) -> None:
@@ -82,7 +83,8 @@ class EventReader:
         self._remove(removed)
 
     def _follows(self, event: KvEvent) -> bool:
-        if event.get("medium") not in ("GPU", None):  # Engines call their own cache "GPU" on every device.
+        # Ignore the events of offloading tiers. Engines call their own cache "GPU" on every kind of device.
+        if event.get("medium") not in ("GPU", None):
             return False
         group = event.get("group_idx") or 0
         if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
@@ -105,7 +107,8 @@ class EventReader:
             self.page_tokens = size
             self.clear(is_complete=self._has_all_events)
         tokens = _read_tokens(event)
-        # An event of sliding-window layers can omit blocks, so that its tokens cannot be matched with its hashes.
+        # Skip an event whose tokens cannot be matched with its hashes. That happens with sliding-window layers, whose events can
+        # omit blocks.
         if len(tokens) // size != len(event["block_hashes"]):
             self.is_complete = False
             return
@@ -140,16 +143,16 @@ class EventReader:
 
 
 def _pack_names(engine_hashes: Sequence[Any]) -> bytes:
-    for code in "Qq":  # vLLM's hashes are unsigned, and SGLang's signed.
+    for code in "Qq":  # Try both 64-bit integer types, because vLLM's block hashes are unsigned and SGLang's are signed.
         with suppress(OverflowError, TypeError):
             return array(code, engine_hashes).tobytes()
     return array("Q", map(shorten_hash, engine_hashes)).tobytes()
 
 
 def _read_scope(event: KvEvent) -> tuple[tuple[str, ...], str]:
-    """Return what starts the hash chain of a prompt, and its cache salt.
+    """Return the values that seed a prompt's chained block hashes, such as its LoRA adapter, and the prompt's cache salt.
 
-    vLLM's extra keys of a first block are the adapter's name, media and the salt. SGLang has fields for them.
+    vLLM reports the adapter's name, media and salt in the first block's ``extra_keys``. SGLang uses separate event fields.
     """
     named = [event[name] for name in ("lora_name", "cache_salt") if event.get(name)]
     extra_keys = (event.get("extra_keys") or [None])[0] or named
@@ -163,7 +166,8 @@ def _read_tokens(event: KvEvent) -> npt.NDArray[np.uint32]:
     All images have the same placeholders, so a digest of a block's media replaces its first token.
     """
     ids = event["token_ids"]
-    if len(ids) and isinstance(ids[0], list | tuple):  # With EAGLE, SGLang pairs each token with the next.
+    # With EAGLE, SGLang reports pairs of a token and its successor. Only the first of each pair is hashed.
+    if len(ids) and isinstance(ids[0], list | tuple):
         ids = [pair[0] for pair in ids]
     tokens = np.frombuffer(array("q", ids), np.int64).astype(np.uint32)
     extra_keys = event.get("extra_keys") or ()

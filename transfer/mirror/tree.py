@@ -1,7 +1,8 @@
-"""The blocks of one prefix cache, under both the engine's hashes ("names") and the routers'. Pure (no I/O).
+"""Stores the blocks of one prefix cache, by both the engine's block hashes ("names") and the routers'. Pure (no I/O).
 
-Blocks are kept in segments, which are indexed only by their ends, because engines mostly extend and evict sequences there.
-Finding any other block takes a scan. That happens about once per request, where its prompt leaves an earlier one.
+Consecutive blocks of a prompt form a *segment*. Only its first and last blocks are indexed, because engines mostly extend and
+evict sequences at their ends. Finding any other block takes a scan. That happens about once per request, at the block where its
+prompt diverges from an earlier one.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from kvferry.common.protocol.cache_runs import HASH_BYTES, RUN_BLOCKS, Run
 
 
 class Segment(msgspec.Struct, gc=False, eq=False):
-    """Consecutive blocks without a branch.
+    """Consecutive cached blocks of a prompt, within which no other cached prompt branches off.
 
     Attributes:
         names: The engine's hashes, packed as unsigned integers.
         hashes: The routers' hashes, packed as signed integers.
         depth: The number of blocks before it in its prompt.
-        is_fork: Other segments may continue it, so it must not grow.
+        is_fork: Whether other segments may branch off after its last block, in which case no block may be appended to it.
     """
 
     names: bytes
@@ -50,7 +51,10 @@ class Segment(msgspec.Struct, gc=False, eq=False):
 
 
 class BlockTree:
-    """The cached blocks. Routers get the hash of every ``stride``-th block of a prompt, as one :class:`Run` per segment."""
+    """The prefix tree of an engine's cached blocks.
+
+    Routers get the hash of every ``stride``-th block of a prompt, as one :class:`Run` for each unbranched sequence of blocks.
+    """
 
     def __init__(self, stride: int = 1) -> None:
         self.stride = stride
@@ -58,7 +62,8 @@ class BlockTree:
         self._by_first: dict[int, Segment] = {}
         self._by_last: dict[int, Segment] = {}
         self._by_key: dict[int, Segment] = {}
-        # Counts the extra segments that share a router hash although their engine hashes differ.
+        # For each hash that is sent to routers, counts the further block sequences that start with it but have other engine
+        # hashes.
         self._num_aliases = Counter[int]()
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
         # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
@@ -89,7 +94,7 @@ class BlockTree:
         return Run(hashes, segment.list_names()[0], segment.salt_digest, segment.stored_at)
 
     def find(self, name: int) -> tuple[Segment, int] | None:
-        """Return a block's segment and its index there."""
+        """Return the segment that holds the block with engine hash ``name`` and the block's index in it, or None."""
         if (last := self._by_last.get(name)) is not None:
             return last, len(last) - 1
         packed = name.to_bytes(HASH_BYTES, "little")
@@ -110,7 +115,10 @@ class BlockTree:
         return self._by_last[name]
 
     def store(self, parent: int | None, new: Segment, *, counts_copies: bool) -> None:
-        """Add the blocks that follow ``parent``, for which :meth:`split_after` has been called."""
+        """Add the blocks in ``new`` to the tree, after the block whose engine hash is ``parent``.
+
+        The caller must first make that block the last of its segment, with :meth:`split_after`.
+        """
         names = new.list_names()
         if self._unsettled and not self._unsettled.isdisjoint(names):
             self.settle()
@@ -135,7 +143,7 @@ class BlockTree:
     def remove(self, packed: bytes) -> None:
         """Remove one copy of each block whose engine hash is in ``packed``.
 
-        Blocks inside a segment remain until :meth:`settle`.
+        Finding a block in the middle of a stored sequence takes a scan, so such blocks remain until :meth:`settle` is called.
         """
         names = memoryview(packed).cast("Q")
         if not (self._num_copies or self._survivors):
@@ -188,7 +196,7 @@ class BlockTree:
     def _remove_whole_segments(self, packed: bytes) -> int:
         """Remove the segments whose hashes form the end of ``packed``. SGLang evicts such whole segments from its radix tree.
 
-        Return the number of blocks left.
+        Return the number of leading hashes in ``packed`` that the caller still has to remove.
         """
         names = memoryview(packed).cast("Q")
         end = len(names)
@@ -204,7 +212,8 @@ class BlockTree:
         num_common = len(known)
         if not new.names.startswith(known.names):
             num_common = sum(ours == theirs for ours, theirs in zip(known.list_names(), names, strict=False))
-        # The same blocks have different router hashes if their parent was unknown when they were first stored.
+        # Replace the stored router hashes if the new ones differ. That happens if the blocks' parent was unknown when they were
+        # first stored.
         if not new.hashes.startswith(known.hashes):
             self._unlink(known)
             self._link(new.cut(0, num_common, is_fork=True), known.cut(num_common, len(known)))
@@ -216,7 +225,7 @@ class BlockTree:
     def _count_unknown(self, new: Segment) -> int:
         """Return how many leading blocks of ``new`` are missing from the tree.
 
-        Later ones exist already if ``new`` fills a hole.
+        The blocks after those are already in the tree if the engine has evicted and recomputed the middle of a prompt.
         """
         names = new.list_names()
         if not self._by_first.keys().isdisjoint(names):
@@ -252,7 +261,8 @@ class BlockTree:
 
         With speculative decoding, an engine hash also covers the next token, so two segments can share a router hash.
 
-        Segments that start with the same hash are cut after it. Their runs are then equal, and each remainder has its own key.
+        Routers identify a segment by its first hash. Segments that start with the same one are therefore split after it, so that
+        their first parts look identical to routers and the remainders are indexed separately.
         """
         pending = list(segments)
         while pending:
