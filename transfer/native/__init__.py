@@ -110,7 +110,8 @@ else:
     create_doorbell = _chosen.create_doorbell
     create_ring = _chosen.create_ring
     call_batched = getattr(_chosen, "call_batched", operator.call)
-    # The following optimizations exist only in the native core, and are None with the pure-Python fallback.
+    # The following classes and functions are optimizations that exist only in the native core, and are None with the pure-Python
+    # fallback.
     BlockPattern = getattr(_chosen, "BlockPattern", None)
     BlockRuns = getattr(_chosen, "BlockRuns", None)
     Hasher = getattr(_chosen, "Hasher", None)
@@ -126,5 +127,5 @@ else:
     send_now = getattr(_chosen, "send_now", None)
     if hasattr(_chosen, "checksums"):
         checksums = _chosen.checksums
-    else:  # The core was built without xxhash.h.
+    else:  # The native core was built without xxhash.h, so checksums use the Python implementation.
         from kvferry.transfer.native.fallback import checksums

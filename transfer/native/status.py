@@ -16,7 +16,7 @@ class Status(IntEnum):
     OUT_OF_RANGE = 2
     NOT_REGISTERED = 3  # The region is unknown or being deregistered.
     OVERLAP = 4  # Two destination extents overlap.
-    STALE_WINDOW = 5  # The window is unknown or closed, or its epoch differs.
+    STALE_WINDOW = 5  # The write names a permission (window) that is unknown or closed, or an outdated epoch of it.
     OUTSIDE_WINDOW = 6
     CANCELLED = 7
     DEADLINE = 8
@@ -29,9 +29,9 @@ class Status(IntEnum):
 class EventKind(IntEnum):
     """The type of an :class:`EndpointEvent`."""
 
-    ARRIVED = 1  # Every slice of a WRITE batch is in its window.
-    QUIET = 2  # A closed window has quiesced: no write can reach it any more.
-    PEER_LOST = 3  # A link that wrote to this window has ended. The window remains open.
+    ARRIVED = 1  # All bytes of a peer's WRITE batch have been stored.
+    QUIET = 2  # The last write in progress to a closed window has ended, so its memory can be reused.
+    PEER_LOST = 3  # A peer that wrote to this window (a set of writable byte ranges) has disconnected. The window stays open.
     NOTE = 4  # The initiator of ``link`` sent the control message in ``data``.
     LINK_ENDED = 5  # ``link`` ended with ``status``; ``data`` holds the reason as text.
 

@@ -1,8 +1,8 @@
-"""Tracks which slices of a link's WRITE batches have arrived. Performs no I/O.
+"""Tracks which parts (slices) of a peer's batched writes have arrived. Performs no I/O.
 
-After a stream fails, the initiator may retransmit slices that already arrived, so they are deduplicated by op and index. A
-bounded history suffices: the initiator reuses an op slot only once its previous batch is fully acknowledged, and a lagging
-stream cannot hold much older slices.
+After one TCP connection of a link fails, the sender may retransmit slices that have already arrived, so they are deduplicated by
+batch ID (``op``) and slice index. A bounded history suffices: the sender has a fixed number of slots for batches and reuses one
+only once its batch is fully acknowledged, so a lagging connection cannot hold much older slices.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class Arrivals:
         slot = command.op % _HISTORY_SIZE
         progress = self._batches.get(slot)
         if progress is not None and progress.op > command.op:
-            return Status.OK  # A late duplicate from a batch that was acknowledged long ago.
+            # The slice is a late duplicate from a batch that was acknowledged long ago, so acknowledge it without storing it.
+            return Status.OK
         if progress is None or progress.op != command.op:
             if progress is not None:
                 self._free_bitmap(progress)
@@ -76,7 +77,8 @@ class Arrivals:
         if progress is None or not progress.num_missing or progress.failed is not Status.OK:
             return None
         byte, bit = divmod(command.slice, 8)
-        if progress.seen[byte] >> bit & 1:  # Two streams delivered the same slice concurrently.
+        # Two TCP connections have delivered the same slice concurrently, so it is counted only once.
+        if progress.seen[byte] >> bit & 1:
             return None
         progress.seen[byte] |= 1 << bit
         progress.num_missing -= 1
@@ -94,7 +96,7 @@ class Arrivals:
             self._free_bitmap(progress)
 
     def _find(self, command: Command) -> _BatchProgress | None:
-        """Return the state of the command's batch, or None if another batch has taken its slot."""
+        """Return the progress of the command's batch, or None if a newer batch has replaced it in the bounded history."""
         progress = self._batches.get(command.op % _HISTORY_SIZE)
         return progress if progress is not None and (progress.op, progress.identity) == (command.op, _identity(command)) else None
 

@@ -184,7 +184,7 @@ class Batches:
         self._complete_if_done(batch, now)
 
     def of(self, op: int, number: int) -> Batch:
-        """Return the batch that owns slice ``number`` of ``op``. Raises MalformedError if that slice is not in flight."""
+        """Return the batch whose wire ID is ``op``. Raises MalformedError if its slice ``number`` is not in flight."""
         if (op, number) not in self._in_flight:
             raise MalformedError(f"received a reply for slice {number} of batch {op}, which is not in flight")
         return self._by_op[op]
@@ -219,7 +219,11 @@ class Batches:
         self._slots.clear()
 
     def _assign_op(self, batch: Batch) -> bool:
-        """Assign a wire ID with a free slot, so that batches never share a cancellation slot. Return False if none is free."""
+        """Give a batch its ID on the wire. Return False if OP_SLOTS batches are already in flight.
+
+        The IDs in flight must differ modulo OP_SLOTS, because that remainder selects the slot in which a batch is marked as
+        cancelled.
+        """
         if len(self._slots) == OP_SLOTS:
             return False
         while self._next_op % OP_SLOTS in self._slots:

@@ -85,7 +85,7 @@ def checksums(memory: Bytes, offsets: Offsets, lengths: Offsets, ends: Offsets) 
 
 
 def copy_rows(dst: Bytes, src: Bytes, dst_offsets: Words, src_offsets: Words, lengths: Words) -> None:
-    """Copy extents like :func:`copy`, without validating them."""
+    """Copy byte ranges from ``src`` to ``dst``. The caller must have checked their bounds."""
     total = int(lengths.sum())
     if not total:
         return

@@ -1,7 +1,8 @@
-"""The shared-memory announcement ring in pure Python. ``doorbell.hpp`` specifies the format.
+"""The shared-memory ring through which an engine announces ready KV pages to its sidecar, in pure Python.
 
-An aligned store through a memoryview is a single machine store, and fences order the positions with the slots that they cover.
-The consumer sleeps in short intervals, so a lost wake-up delays it by at most one.
+``doorbell.hpp`` specifies the format. No lock is needed: an aligned store through a memoryview is a single machine store, and
+memory fences order the accesses to a slot with the updates of the read and write positions. The consumer sleeps in short
+intervals, so a lost wake-up delays it by at most one interval.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ _TAIL = 128
 _SLEEPING = 192
 _RECORD = struct.Struct("<QIIIIII")
 _MAX_SLEEP_SECONDS = 0.1
-# As in the core, the consumer polls for a while after each announcement, which spares the producer a wake-up.
+# The consumer polls the ring for this long after each entry before it sleeps, as the C++ implementation does. The producer then
+# need not wake it for the next entry.
 _LINGER_SECONDS = 2e-3
 _POLL_SECONDS = 200e-6
 _UINT64_MASK = (1 << 64) - 1
@@ -84,7 +86,8 @@ class Doorbell:
         self._sleeping_word = self._memory[_SLEEPING : _SLEEPING + 4].cast("I")
         self._event = os.dup(event_fd)
         weakref.finalize(self, os.close, self._event).atexit = False
-        # wake() uses an eventfd of its own, because the producer process could saturate the shared one.
+        # wake() uses an eventfd of its own, because the producer process could fill the shared one's counter, which would make
+        # writes to it fail.
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         weakref.finalize(self, os.close, self._wake).atexit = False
         self._capacity: int = capacity
@@ -100,7 +103,7 @@ class Doorbell:
         return self._capacity
 
     def ring(self, push: int, first_layer: int, layers: int, first_token: int, tokens: int, kind: int) -> bool:
-        """Append an announcement without blocking. Return False if the ring is full."""
+        """Announce to the consumer that some layers and tokens are ready, without blocking. Return False if the ring is full."""
         head = self._head
         # A corrupt tail beyond the head wraps the difference, so the ring appears full and nothing is overwritten.
         if (head - self._tail_word[0]) & _UINT64_MASK >= self._capacity:
@@ -198,4 +201,4 @@ def _clear_event(event: int) -> None:
     try:
         os.eventfd_read(event)
     except BlockingIOError:
-        return  # The eventfd was not signaled.
+        return  # The eventfd was not signaled, so there is nothing to clear.

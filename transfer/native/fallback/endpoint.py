@@ -23,7 +23,7 @@ _READERS_POLL_SECONDS = 0.002
 
 
 class Endpoint:
-    """Owns the registered regions, the write windows and all inbound and outbound links. Thread-safe.
+    """Owns a process's registered memory, the byte ranges that peers may write (windows) and all links. Thread-safe.
 
     Args:
         copy_threads: Threads for shared-memory copies; 0 selects one per CPU, up to 4. Only the native core uses this.
@@ -97,11 +97,11 @@ class Endpoint:
             self._hub.windows.open(window, epoch, found, starts, sizes)
 
     def close_window(self, window: int) -> bool:
-        """Reject further writes to a window.
+        """Reject further writes by peers to the byte ranges that were opened under the ID ``window``.
 
         Returns:
-            True if the window has quiesced, or False if a QUIET event will follow. The fallback always returns True, because
-                it writes only under the lock.
+            True if no write is in progress. False if one is, in which case a QUIET event reports its end. This Python
+                implementation always returns True, because it writes only under the lock.
 
         Raises:
             KeyError: The window is not open.
@@ -122,7 +122,9 @@ class Endpoint:
             return number
 
     def serve_tcp(self, link: int, sock_fd: int) -> int:
-        """Serve a duplicate of ``sock_fd`` as a stream of ``link``, or of a new link if that is 0. Return the link ID.
+        """Serve a duplicate of the TCP socket ``sock_fd`` as one connection of an inbound link, and return the link's ID.
+
+        If ``link`` is 0, a new link is created.
 
         Raises:
             ValueError: The link has ended or is not a TCP link.
@@ -178,7 +180,10 @@ class Endpoint:
             return self._track(ShmLink(self._hub, sock_fd, ring_fd, sq_event_fd, cq_event_fd, memories))
 
     def connect_tcp(self, max_unacked: int = 8 << 20) -> Link:
-        """Create an outbound TCP link with no streams. Sending pauses while ``max_unacked`` bytes are unacknowledged."""
+        """Create an outbound TCP link, to which the caller then adds connections with ``add_stream``.
+
+        Sending pauses while ``max_unacked`` bytes are unacknowledged.
+        """
         with self._hub.lock:
             self._require_open()
             return self._track(TcpLink(self._hub, max_unacked))

@@ -141,7 +141,10 @@ class Hub:
         os.eventfd_write(self._wake, 1)
 
     def look_again(self, member: Member) -> None:
-        """Schedule ``member.work`` from within its own ``tick``, where no wake-up is needed."""
+        """Schedule a call to the handler's ``work`` method without waking the I/O thread.
+
+        Use this only from the handler's ``tick`` method, which already runs on that thread.
+        """
         self._busy.add(member)
 
     def stop(self) -> None:

@@ -52,10 +52,10 @@ class Link(ABC):
 
         Args:
             batch: A positive ID that is unique among the link's pending batches.
-            op: A :class:`Verb`.
-            traffic: A :class:`TrafficNumber`.
-            window: For a write, the target's window.
-            epoch: For a write, that window's epoch.
+            op: READ or WRITE, as a :class:`Verb`.
+            traffic: The priority class, as a :class:`TrafficNumber`.
+            window: For a write, the ID under which the target has opened the destination bytes for writing.
+            epoch: For a write, the generation number of that window, with which the target rejects stale writes.
             tag: 16 bytes, which the target reports in a write's ARRIVED event.
             deadline: An absolute ``time.monotonic`` value.
             local_steps: Base offsets. The extents are repeated once per step, shifted by it. The default is one step of 0.
@@ -147,7 +147,7 @@ class Link(ABC):
             self._changed.notify_all()
 
     def note(self, data: bytes) -> Status:
-        """Send a control message to the target's owner, ordered after earlier notes and all completed batches.
+        """Send a control message to the receiving process, ordered after earlier messages and all completed batches.
 
         Returns:
             OK, BUSY if the queue is full, OUT_OF_RANGE if ``data`` exceeds 64 KiB, or PEER_LOST.
@@ -194,7 +194,7 @@ class Link(ABC):
         """Return (bytes transferred, seconds spent with slices in flight) for each TCP stream."""
         return []
 
-    # Transport hooks, all called under the lock.
+    # The shared-memory and TCP subclasses implement the following methods, which are all called under the endpoint's lock.
 
     @abstractmethod
     def _check_remote(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:

@@ -73,8 +73,11 @@ class ShmLink(Link):
     def ready(self, fd: int, mask: int) -> bool:
         if fd != self._sock.fileno():
             return True
-        if hung_up(self._sock):  # The event may be stale if the descriptor number was reused.
-            self._process_replies()  # Replies written before the target disconnected are valid.
+        # Confirm that the peer has disconnected, because the epoll event may be for an earlier socket with the same descriptor
+        # number.
+        if hung_up(self._sock):
+            # Process the replies that the peer wrote before it disconnected, because they are still valid.
+            self._process_replies()
             self._end(Status.PEER_LOST)
         return False
 
@@ -192,7 +195,8 @@ class ShmLink(Link):
             status = Status.SOURCE_LOST
         finally:
             self._ring.end_read()
-        # A target closes the link before it reuses its memory, so checking after the copy catches corrupt data.
+        # Check after the copy that the peer is still connected. It closes the link before it reuses its memory, so an open link
+        # proves that the copied data is valid.
         self._ring.fence()
         if hung_up(self._sock):
             self._end(Status.PEER_LOST)

@@ -210,7 +210,10 @@ class TcpLink(Link):
         return Status.OK
 
     def _on_abort(self, batch: Batch) -> None:
-        """Do nothing: partly sent slices finish from a copy, and the target never reports a batch with missing slices."""
+        """Do nothing, because the receiver never reports a batch of which parts are missing.
+
+        A part that is half sent is finished from a copy, so that the source memory can be reused.
+        """
 
     def _on_complete(self, batch: Batch) -> None:
         for stream in self._streams.values():
@@ -229,7 +232,8 @@ class TcpLink(Link):
                 if not stream.writer.within_frame:
                     stream.sock.send(bye, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
                 stream.sock.shutdown(socket.SHUT_WR)
-                # Closing with unread data would reset the connection and discard the BYE.
+                # Drain the socket first, because closing it with unread data would reset the connection and discard the BYE
+                # frame.
                 for _ in range(_MAX_DRAIN_READS):
                     if not stream.sock.recv(1 << 20, socket.MSG_DONTWAIT):
                         break

@@ -103,7 +103,8 @@ class _Mapped:
         length = os.fstat(fd).st_size
         if length < size:
             raise ValueError(f"the peer's file is smaller than its region ({length} < {size} bytes)")
-        if not is_shrink_sealed(fd):  # Reading a mapped file that the peer has truncated would raise SIGBUS.
+        # Require a seal against shrinking, because reading a mapped file that the peer has truncated would raise SIGBUS.
+        if not is_shrink_sealed(fd):
             raise ValueError("a mapped peer region must be a memfd sealed against shrinking")
         # Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
         self._mapping = mmap.mmap(fd, length, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ) if length else None

@@ -38,7 +38,10 @@ __all__ = ["OP_SLOTS", "AnswerReader", "AnswerWriter", "CommandReader", "Command
 
 OP_SLOTS = 256
 MAX_SHARED_REGIONS = 64
-"""Only regions with a lower ID have a bit in the mask of closed regions."""
+"""The ring's header has a bit mask that tells the peer which memory regions it may no longer read.
+
+Only regions whose ID is below this number have a bit in it.
+"""
 
 _MAGIC = int.from_bytes(b"KVFRING1", "little")
 _VERSION = 1
@@ -60,7 +63,7 @@ _MAX_BODY_BYTES = SLICE_EXTENTS * EXTENT_BYTES + MAX_NOTE_BYTES
 _MIN_RING_BYTES = 2 * (COMMAND_BYTES + SLICE_EXTENTS * EXTENT_BYTES)
 _SIZE = struct.Struct("<I")
 _WORD = 1 << 64
-_WAKE_ON_ANY = 1  # With this value, the waiting side of the ring asks to be woken for every new entry.
+_WAKE_ON_ANY = 1  # A process that waits on the ring stores this value in the shared header to be woken for every new entry.
 
 
 def create_ring(sq_bytes: int = 1 << 20, cq_entries: int = 4096) -> tuple[int, int, int]:
@@ -142,7 +145,7 @@ class Ring:
         memory_fence()
 
     def cancel(self, op: int) -> None:
-        """Make the target reject the slices of ``op`` that it has not yet accepted. Initiator only."""
+        """Make the receiver reject the remaining writes of the batch with wire ID ``op``. Only the sender calls this."""
         self.store(_CANCELLED + op % OP_SLOTS * 8, op)
         self.fence()
 

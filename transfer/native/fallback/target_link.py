@@ -44,11 +44,11 @@ class ServedLink:
         self._prune_at = _PRUNE_AT
 
     def admit(self, command: Command, to: Words, lengths: Words) -> Window | Status:
-        """Check a write slice, with destination offsets ``to``, against its region and window.
+        """Check that one part (slice) of a peer's write, at the offsets ``to``, lies within the bytes that it may write.
 
         Returns:
-            The window if the slice may be stored, in which case call :meth:`finish` afterwards. Otherwise the status to reply
-                with, which is OK for a duplicate.
+            The writable range (window) if the slice may be stored, in which case call :meth:`finish` afterwards. Otherwise the
+                status to reply with, which is OK for a duplicate.
 
         Raises:
             MalformedError: The slice is inconsistent with its batch.
@@ -69,7 +69,7 @@ class ServedLink:
         return self._arrivals.begin(command)
 
     def finish(self, command: Command, status: Status) -> None:
-        """Record an admitted slice's result, and emit ARRIVED if it completes its batch."""
+        """Record whether one part (slice) of a peer's write was stored, and emit an ARRIVED event if the write is complete."""
         if status is not Status.OK:
             self._arrivals.refused(command, status)
             return

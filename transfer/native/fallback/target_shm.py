@@ -79,7 +79,9 @@ class ServedShm(ServedLink):
     def ready(self, fd: int, mask: int) -> bool:
         if fd != self._sock.fileno():
             return True
-        if hung_up(self._sock):  # The event may be stale if the descriptor number was reused.
+        # Confirm that the peer has disconnected, because the epoll event may be for an earlier socket with the same descriptor
+        # number.
+        if hung_up(self._sock):
             self._end_without_peer()
         return False
 
@@ -116,7 +118,10 @@ class ServedShm(ServedLink):
         self.hub.users_changed.notify_all()
 
     def release(self, region: Region) -> None:
-        """Stop the initiator from reading a region that is being deregistered. The lock already excludes local copies."""
+        """Stop the peer from reading a memory region that is being deregistered.
+
+        This process's own copies into the region need no stopping, because they run under the lock that the caller holds.
+        """
         self.ring.close_region(region.number)
 
     @property
@@ -133,7 +138,7 @@ class ServedShm(ServedLink):
         self._closers.clear()
 
     def _end_without_peer(self) -> None:
-        """End the link after the initiator has left, honoring its queued notes and BYE but discarding its writes."""
+        """End the link after the sender has disconnected. Process its queued control messages, but discard its queued writes."""
         status = Status.PEER_LOST
         why = "the initiator closed its connection"
         try:
@@ -201,8 +206,8 @@ class ServedShm(ServedLink):
         except SourceLostError as error:
             log.warning("failed to copy pages on link %d: %s", self.number, error)
             return Status.SOURCE_LOST
-        # An initiator publishes a cancellation before it reuses the source, so checking after the copy catches corrupt
-        # data.
+        # Check after the copy that the sender has neither cancelled nor left. It does so before it reuses the source memory, so
+        # passing this check proves that the copied data is valid.
         self._require_peer()
         return Status.CANCELLED if self.ring.is_cancelled(command.op) else Status.OK
 

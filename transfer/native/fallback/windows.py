@@ -49,7 +49,10 @@ class Window:
 
 
 class Windows:
-    """The open windows by ID. Writes happen under the lock, so a window quiesces and is removed as soon as it closes."""
+    """The byte ranges that peers may currently write (windows), by ID.
+
+    Writes happen under the endpoint's lock, so none can be in progress when a window closes, and it is removed at once.
+    """
 
     def __init__(self) -> None:
         self._open: dict[int, Window] = {}
