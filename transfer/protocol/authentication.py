@@ -43,7 +43,10 @@ _TRUST_HINT = "Check that both certificates are current and that each side's ca.
 
 
 class Cipher:
-    """A TLS session that goes on after the authentication. Use it under one lock. Methods raise ssl.SSLError."""
+    """Encrypts and decrypts a connection that keeps using TLS after authentication.
+
+    It is not thread-safe. Its methods raise ssl.SSLError.
+    """
 
     def __init__(self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> None:
         self._tls = tls
@@ -55,7 +58,7 @@ class Cipher:
         return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes:
-        """Return the plaintext of the records that ``data`` completes."""
+        """Take received bytes, and return the plaintext of all TLS records that are now complete."""
         self._incoming.write(data)
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -69,7 +72,7 @@ def authenticate_client(
 ) -> Cipher | None:
     """Require the client of an accepted socket to prove one of ``roles``, and introduce this server as ``name``.
 
-    With ``keeps_tls`` on both ends, the session is returned instead of closed.
+    If both ends set ``keeps_tls``, return the TLS session for further use. Otherwise the socket continues in plaintext.
 
     Raises:
         PermissionDeniedError: Either end rejected the other.
@@ -81,7 +84,10 @@ def authenticate_client(
 def authenticate_client_in_steps(
     sock: socket.socket, bundle: Bundle, roles: Collection[PeerRole], name: str, seconds: float, *, keeps_tls: bool = False
 ) -> Steps[Cipher | None]:
-    """Like :func:`authenticate_client`, but yield before each read."""
+    """Require an accepted client to prove one of ``roles`` by TLS, and introduce this server as ``name``.
+
+    This generator yields before each read, so that the caller can wait for the client without blocking a thread.
+    """
     session = _Session(sock, bundle.server, seconds)
     client = yield from session.shake_hands()
     try:
@@ -104,7 +110,8 @@ def authenticate_server(
 ) -> Cipher | None:
     """Require the server to prove one of ``roles``. ``check_name`` raises if it is not the intended server.
 
-    Raises the errors of :func:`authenticate_client`, or ProtocolError if the server's response is malformed.
+    Raises PermissionDeniedError if either end rejects the other, OSError on a disconnect or timeout, and ProtocolError if the
+    server's response is malformed.
     """
     session = _Session(sock, bundle.client, seconds)
     run_blocking(session.shake_hands()).require(roles, "serving a data connection")
@@ -145,7 +152,7 @@ class _Session:
         return None
 
     def _run(self, operation: Callable[[], T]) -> Steps[T]:
-        """Exchange records until ``operation`` completes."""
+        """Retry the TLS ``operation`` until it completes, sending and receiving the TLS records that it needs."""
         while True:
             try:
                 result = operation()

@@ -11,7 +11,7 @@ from typing import Any
 __all__ = ["MAX_NAME", "dump", "flag", "load", "mapping", "name", "number", "numbers", "seconds"]
 
 MAX_NAME = 256
-"""Maximum length of a name, in characters."""
+"""Maximum length in characters of an identifier in a peer's message, such as a node ID or a port name."""
 
 
 def dump(fields: dict[str, Any]) -> bytes:

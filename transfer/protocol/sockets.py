@@ -170,7 +170,8 @@ def read_frame_with_descriptors(sock: socket.socket, seconds: float, most: int) 
     except BlockingIOError:
         raise TimeoutError(f"no frame received within {round(seconds, 2):g} s") from None
     try:
-        # The ancillary buffer size is rounded up, so one extra descriptor can arrive without MSG_CTRUNC.
+        # Count the descriptors too, because the ancillary buffer's size is rounded up, so an extra one can arrive without
+        # MSG_CTRUNC.
         if flags & socket.MSG_CTRUNC or len(fds) > most:
             raise ProtocolError(f"received more than {most} descriptors with a frame")
         return (read_frame(sock, header) if header else None), fds
@@ -187,7 +188,8 @@ def send_with_descriptors(sock: socket.socket, data: bytes, fds: Sequence[int]) 
             rest = rest[socket.send_fds(sock, [rest], fds) :]
         except BlockingIOError:
             raise TimeoutError(f"send timed out: the peer accepted no data for {FRAME_SECONDS:g} s") from None
-    if rest:  # An empty send fails if the peer has already read everything and disconnected.
+    # Skip the call if nothing is left, because even an empty send fails once the peer has read everything and disconnected.
+    if rest:
         send_all(sock, [rest])
 
 

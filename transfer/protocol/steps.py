@@ -35,7 +35,7 @@ class Wait(NamedTuple):
     measure_body: Callable[[bytes], int] = lambda header: 0
 
     def has_arrived(self, sock: socket.socket) -> bool:
-        """Return whether the message, or an error in its place, can be read at once."""
+        """Return whether a read of the awaited message would not block, because it is complete, invalid or the socket failed."""
         try:
             header = sock.recv(self.header_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
             if len(header) < self.header_bytes:
@@ -57,7 +57,7 @@ def wait_for_frame(seconds: float) -> Wait:
 
 
 def run_blocking(steps: Steps[T]) -> T:
-    """Run ``steps`` on the calling thread, where its reads wait for the peer."""
+    """Run a handshake generator to its end and return its result. Its socket reads block the calling thread."""
     try:
         while True:
             next(steps)

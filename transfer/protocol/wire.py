@@ -9,8 +9,8 @@ and a body. Integers are little-endian. The handshake is::
 
 With mTLS, the initiator first sends STARTTLS, and both ends complete the exchange in ``authentication.py`` before HELLO.
 
-A HELLO with ``survey`` opens no link. The target connects a queue pair for each route in it, and keeps them until the initiator,
-which tests them, closes the connection.
+A HELLO with the field ``survey`` asks to test RDMA routes, and opens no link. The target connects a queue pair for each route in
+it, and keeps them until the initiator, which tests them, closes the connection.
 
 After any other WELCOME, the native endpoints take over the connection and use their own framing. Three more frame types are
 sent as payloads of native control messages (*notes*)::
@@ -71,7 +71,10 @@ __all__ = [
 ]
 
 MAX_REGIONS = 64
-"""Maximum regions per endpoint. Their descriptors and the ring's three must fit in one message (SCM_MAX_FD is 253)."""
+"""Maximum number of registered memory regions per endpoint.
+
+Their file descriptors and the three of the shared-memory ring must fit in one Unix socket message (SCM_MAX_FD is 253).
+"""
 
 _MAGIC = b"KVFY02"
 _HEADER = struct.Struct("<6sHI")
@@ -134,7 +137,7 @@ class RegionInfo:
 
 @dataclass(frozen=True, slots=True)
 class RailInfo:
-    """Connection parameters of the target's end of an RDMA rail.
+    """The receiver's parameters for one RDMA queue pair connection (rail), which it sends in the handshake.
 
     Attributes:
         mailbox: Address, rkey and slot count of the buffer in which the initiator reports finished writes.
@@ -175,8 +178,9 @@ class Hello:
         regions: The initiator's regions, indexed by region ID.
         queue: The queue pair to connect to, for ``Path.RDMA``.
         checksums: Whether the initiator sends CHECKSUMS frames. Older versions do not.
-        target: The result of :func:`name_target`, for a port that several pools share. Older versions send none.
-        survey: Instead of ``queue``, the routes to test. With none, it only asks for the target's addresses.
+        target: The name of the pool to connect to, because several pools can share one TCP port. Older versions send none.
+        survey: If set, the connection only tests these RDMA routes, and ``queue`` is absent. An empty list just asks for the
+            target's RDMA addresses.
     """
 
     identity: Identity
@@ -196,11 +200,13 @@ class Welcome:
 
     Attributes:
         regions: The target's regions, indexed by region ID. With ``Path.SHM``, descriptors of readable regions are attached.
-        rail: The target's end of the rail, for ``Path.RDMA``.
+        rail: The target's queue pair and memory keys, for ``Path.RDMA``.
         checksums_at: Whether the target accepts CHECKSUMS_AT frames. Older versions do not.
-        addresses: For ``Path.RDMA``, where the target accepts rails. It is None from a version that has no surveys.
-        survey: For the first routes of a survey, the target's end or why it could not connect.
-        port_problem: In response to a survey, why some of the target's ports are not in use.
+        addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs. It is None from older versions,
+            which cannot test routes.
+        survey: If HELLO listed RDMA routes to test, the target's queue pair for each or why it could not connect. The target may
+            handle only the first routes of the list.
+        port_problem: In response to such a test, why some of the target's RDMA ports are not in use.
     """
 
     identity: Identity
@@ -273,20 +279,21 @@ _MAX_BODY = {
 
 
 def make_device_address(pool: NodeAddress, number: int) -> NodeAddress:
-    """Return the address of the ``number``-th device memory that is lent to a pool.
+    """Return the address at which peers reach the ``number``-th GPU memory region that an engine shares with its sidecar.
 
-    Links, which go to one incarnation, stay apart from those to the pool's arena. Monitoring, which goes by node, covers both.
+    It has the node ID of the rank's ``pool``, so that monitoring counts their traffic together. Its incarnation differs, so that
+    senders keep separate links to the GPU memory and to the pool's host memory.
     """
     return NodeAddress(pool.node, Incarnation(f"{pool.incarnation}{_DEVICE}{number}"))
 
 
 def is_prober(address: NodeAddress) -> bool:
-    """Return whether ``address`` is that of a sidecar's link probes."""
+    """Return whether ``address`` is the one that a sidecar uses for test transfers that monitor its network links."""
     return address.node.endswith(".probe")
 
 
 def name_target(address: NodeAddress) -> str:
-    """Return the name by which a data port routes connections to ``address``."""
+    """Return the name that a handshake carries to select the receiver at ``address`` among those that share a TCP port."""
     return f"{address.node}@{address.incarnation}" if _DEVICE in address.incarnation else address.node
 
 
@@ -438,7 +445,7 @@ def _read_welcome(body: bytes) -> Welcome:
 
 
 def _trial_queue_fields(queue: QueueAddress) -> dict[str, Any]:
-    """Return only the required fields, so that the longest list of routes to test fits in a frame."""
+    """Return only the required fields of a queue pair's address, so that a full list of routes to test fits in one frame."""
     return {name: getattr(queue, name) for name in ("gid", *_QUEUE_LIMITS)}
 
 
@@ -505,7 +512,10 @@ def _identity_fields(identity: Identity) -> dict[str, Any]:
 
 
 def _read_identity(fields: dict[str, Any]) -> Identity:
-    """Parse a peer's identity. Unlike the directory, reject unknown layout or fingerprint fields: they may change the KV."""
+    """Parse a peer's address, KV layout and model fingerprint. Unknown fields of the latter two are an error.
+
+    Such a field may change the meaning of the KV, so it cannot be ignored here as it is in the directory service's entries.
+    """
     layout = Layout.from_json(json.dumps(checked.mapping(fields["layout"])))
     fingerprint = Fingerprint.from_json(json.dumps(checked.mapping(fields["fingerprint"])))
     if [json.loads(each.to_json()) for each in (layout, fingerprint)] != [fields["layout"], fields["fingerprint"]]:
