@@ -1,6 +1,7 @@
 """Waits on one thread for all listening sockets of the process, and for the peers of all unfinished handshakes.
 
-A handshake gets a set-up thread only while it has a whole message to process, so a silent or slow peer occupies none.
+A handshake gets a thread from the connection set-up pool only while it has a whole message to process, so a silent or slow peer
+occupies none.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class _Acceptor:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.RLock()  # The lock is also held during callbacks, so that none follows stop_listening().
+        # The lock is also held during accept callbacks, so that none runs after stop_listening() has returned.
+        self._lock = threading.RLock()
         self._epoll: select.epoll | None = None
         self._wake = -1
         self._listeners: dict[int, Callable[[], None]] = {}

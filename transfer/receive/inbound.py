@@ -1,7 +1,7 @@
 """Server side of the data-plane handshake, and the registry of inbound links.
 
-The handshake runs in Python, in steps between which it needs no thread. The connection then becomes a stream of a link in the
-native endpoint, which checks every write against the open windows.
+The handshake runs in Python, and occupies no thread while it waits for the peer. The native endpoint then takes over the
+connection, and checks every write against the byte ranges that peers may write.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ class Peers:
         self._peers: dict[int, Peer] = {}
         self._links: dict[str, int] = {}  # Maps the initiator's ID of a multi-stream link to the local link ID.
         self._rails: dict[int, dict[int, ServedRail]] = {}  # The RDMA rails are indexed by link ID and then by rail number.
-        self._ended_early: set[int] = set()  # These links ended before their peer was recorded.
+        # The IDs of links that ended before their peer was registered. They are kept so that the registration is then skipped.
+        self._ended_early: set[int] = set()
         self._adapters.subscribe(self)
 
     def __len__(self) -> int:
@@ -121,9 +122,9 @@ class Peers:
         self._serve(peer, stream, lambda link: self._endpoint.serve_tcp(link, sock.fileno()))
 
     def serve_rdma(self, peer: Peer, stream: int, sock: socket.socket, queue: QueueAddress) -> RailInfo:
-        """Connect an RDMA rail to the peer's queue pair and return the parameters of the local end.
+        """Connect a local queue pair to the peer's, and return the parameters of the local end of this connection (rail).
 
-        The rail creates or joins a link as in :meth:`serve_tcp`.
+        If ``stream`` is 0, the rail starts a new link. Otherwise it joins the peer's existing link.
 
         Raises:
             ConfigError: No local device can reach the peer.
@@ -141,7 +142,8 @@ class Peers:
             return link
 
         try:
-            info = rail.info()  # Once the rail is served, another thread may close it.
+            # Read the queue pair's parameters first, because another thread may close it as soon as it is served.
+            info = rail.info()
             self._serve(peer, stream, serve)
         except BaseException:
             rail.close()
@@ -149,7 +151,10 @@ class Peers:
         return info
 
     def review_rails(self) -> None:
-        """End the rails that a change of the host has broken, so that their peers move at once. Close the ended ones."""
+        """Disconnect the inbound queue pairs that a change of local ports or addresses has broken, and free the ended ones.
+
+        Their senders then switch to another route at once, instead of waiting for a timeout.
+        """
         ended = []
         with self._lock:
             for link, rails in self._rails.items():
@@ -285,7 +290,10 @@ class InboundHandshake:
         return Where(stage=Stage.CONNECT, peer=self._peer_name, path=self._path)
 
     def _authenticate(self, credentials: security.Credentials) -> Steps[bool]:
-        """Require the peer to be a sidecar. Return False for a port probe. The kernel discards descriptors sent this early."""
+        """Require the peer to prove by mTLS that it is a sidecar. Return False if it disconnects without sending anything.
+
+        File descriptors that the peer sends before it has authenticated are not received, so the kernel discards them.
+        """
         yield wait_for_frame(FRAME_SECONDS)
         frame = read_frame(self._sock, first_seconds=FRAME_SECONDS)
         address = self._identity.address
@@ -325,7 +333,8 @@ class InboundHandshake:
             )
         finally:
             close_all(fds)
-        # The peer sends nothing until it reads WELCOME, so the native endpoint is not writing to the socket yet.
+        # WELCOME can still be sent here although the native endpoint already serves the socket. The endpoint only writes replies,
+        # and the peer sends nothing until it has read WELCOME.
         readable = self._regions.descriptors(readable_only=True) if self._path is Path.SHM else []
         send_with_descriptors(self._sock, welcome, readable)
 
@@ -357,7 +366,7 @@ class InboundHandshake:
             log.warning("skipping checksum verification for peer %s", shown(peer=self._peer_name, why="it sends no checksums"))
 
     def _serve(self, hello: Hello, fds: list[int]) -> RailInfo | None:
-        # Grants on device memory ask for no checksums, so none are missing.
+        # Transfers into GPU memory never use checksums, so a peer that cannot send any needs no special handling there.
         peer = Peer(hello.identity, self._path, hello.link, hello.checksums or self._regions.has_device_memory)
         if hello.queue is not None:
             return self._peers.serve_rdma(peer, hello.stream, self._sock, hello.queue)
@@ -386,7 +395,9 @@ class InboundHandshake:
             while num_left > 0 and (seconds := deadline - time.monotonic()) > 0:
                 yield Wait(deadline)
                 num_left -= discard_some(self._sock, seconds)
-        except (OSError, ProtocolError):  # The peer disconnected, the linger time expired, or an echoed identity is too large.
+        except (OSError, ProtocolError):
+            # The refusal is best-effort. The peer may have disconnected, draining the socket may have timed out, or the peer's
+            # own identity, which the REFUSE frame can echo, may be too large to encode.
             return
 
 

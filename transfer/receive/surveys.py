@@ -18,7 +18,7 @@ from kvferry.transfer.verbs.routes.survey import ServedSurvey
 log = logging.getLogger(__name__)
 
 _HOLD_SECONDS = 5.0
-"""How long the initiator may take to test the queue pairs."""
+"""How long the receiver keeps its test queue pairs open for a peer that is testing RDMA routes."""
 
 
 def serve_survey(sock: socket.socket, identity: Identity, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
@@ -40,7 +40,8 @@ def _respond(sock: socket.socket, welcome: Welcome, survey: ServedSurvey) -> Non
     try:
         with sock, contextlib.closing(survey):
             send_with_descriptors(sock, encode(replace(welcome, survey=survey.connect())), [])
-            with contextlib.suppress(OSError):  # The initiator closes the connection when it is done.
+            # Keep the test queue pairs open until the peer closes the connection, which means that it has finished testing.
+            with contextlib.suppress(OSError):
                 discard_some(sock, _HOLD_SECONDS)
     except (KvferryError, OSError) as error:
         log.debug("cannot respond to a survey of RDMA routes: %s", error)

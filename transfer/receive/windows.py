@@ -1,4 +1,4 @@
-"""Open the write window of a grant."""
+"""Opens the byte ranges of a transfer's destination blocks (a write window), so that the sender may write them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["WindowOpener", "Windows", "open_window"]
 
 
 class Windows(Protocol):
-    """The native endpoint's write windows. Neither method may block."""
+    """The native endpoint's interface for opening and closing byte ranges to peers' writes. Neither method may block."""
 
     def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
         """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
@@ -26,12 +26,13 @@ class Windows(Protocol):
 
 
 class WindowOpener:
-    """Opens the write windows of grants on the pool with ``layout`` in ``region``."""
+    """Lets senders write their granted blocks in one pool, which has ``layout`` and lies in the memory ``region``."""
 
     def __init__(self, layout: Layout, region: int) -> None:
         self._layout = layout
         self._region = region
-        # In every axis order, a pool is a series of equal sections (planes), in each of which a block is one contiguous range.
+        # Precompute the geometry with which the native core opens whole blocks. In every axis order, a pool is a series of equal
+        # sections (planes), in each of which a block is one contiguous range.
         run_bytes = layout.strides[Axis.BLOCK]
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
@@ -56,7 +57,9 @@ def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> 
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        if shifts == [0] or (  # A block-major pool keeps each block contiguous, so its byte ranges do not repeat for each layer.
+        # Use the compact strided form if the byte ranges repeat at a constant stride, or occur only once, as in a block-major
+        # pool.
+        if shifts == [0] or (
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):
             words = offsets.view(np.uint64), lengths.view(np.uint64)
