@@ -1,8 +1,8 @@
-"""The fast path for a transfer of whole, ready blocks: one frame and no state machine. Most staged transfers take it.
+"""The fast path that sends whole, computed blocks in one write (frame). Most transfers from staging memory take it.
 
-A session exists to cut frames, to share a link and to wind down after a failure. This module handles only the case that needs
-none of that: the frame completes, and its checksums are accepted. On any other event, the link *promotes* the transfer to a
-hand-off whose session has that frame in flight. Failures therefore have one implementation.
+A full hand-off has a state machine, which splits pages into frames, shares the link fairly and cleans up after a failure. This
+module handles only the case that needs none of that: the frame completes, and its checksums can be sent. On any other event, the
+link *promotes* the transfer to a full hand-off that has this frame in flight. Failure handling thus exists only once.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ class BlockPlanner:
     """Plans frames of whole blocks from a pool with layout ``source`` to one with ``target``. Raises LayoutMismatchError.
 
     Attributes:
-        block_bytes: The bytes of a block that both pools hold, in ``block_pages`` pages.
+        block_bytes: The bytes to send per block, counting only the layers and heads that both pools hold.
+        block_pages: The number of pages in those bytes. A page is one layer's K, V or MLA latent for one block.
     """
 
     def __init__(self, source: Layout, target: Layout) -> None:
@@ -92,7 +93,10 @@ class BlockPlanner:
             self._max_blocks = max(1, choose_oversize(pattern.length)) * FRAME_BYTES // self.block_bytes
 
     def plan(self, batch: int, blocks: Sequence[BlockId], grant: Grant) -> Batch | None:
-        """Return the batch that fills ``grant`` from ``blocks``, or None unless they are valid, whole and fit into one frame."""
+        """Return the write that copies the local ``blocks`` to the receiver's blocks in ``grant``.
+
+        Return None if a block ID is invalid, a block is partial, or the blocks exceed the size limit of one write.
+        """
         size = self.target.block_tokens
         first = grant.cached_tokens
         end = grant.tokens
@@ -156,7 +160,8 @@ class BlockSender:
             batch_id = transmitter.reserve_unqueued(len(sends))
             batch = planner.plan(batch_id, blocks, grant) if batch_id else None
             if batch is not None and checksums is not None:
-                checksums.advance_all()  # Nothing may raise once the frame is in flight.
+                # Start hashing before the write is submitted, because no exception may be raised once it is in flight.
+                checksums.advance_all()
             if batch is None or not transmitter.submit_unqueued(batch, num_bytes, now, is_first=not sends):
                 return None
             deadline = now + seconds

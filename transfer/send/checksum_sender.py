@@ -21,7 +21,8 @@ class ChecksumSender:
     def claim(self, handoff: Handoff) -> bool:
         """Return True exactly once per hand-off, when it is time to send its checksums. The caller must hold the lock.
 
-        Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
+        If the checksums are being computed in the background, that time is when the last write completes. The polling thread is
+        awake then anyway, which saves a wake-up.
         """
         session = handoff.session
         running = handoff.running_checksums
@@ -44,7 +45,8 @@ class ChecksumSender:
         shared = self._shared
         grant = ticket.grant
         for first in range(0, len(checksums), MAX_CHECKSUMS):
-            # Only a link with several streams can require each checksum message to name its first block.
+            # On a link with several connections, checksum messages can be reordered or repeated, so each may have to name its
+            # first block.
             is_placed = getattr(shared.carrier, "needs_placed_checksums", False)
             block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
             message = encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)

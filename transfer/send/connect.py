@@ -175,7 +175,9 @@ def _authenticate(
     send_with_descriptors(sock, encode(StartTls(name_target(target))), [])
     try:
         authenticate_server(sock, credentials.get(), [security.PeerRole.SIDECAR], check_name, seconds)
-    except PermissionDeniedError as error:  # The request is not at fault, and may succeed with another peer.
+    except PermissionDeniedError as error:
+        # Report an authentication failure as an unavailable peer, because the request is not at fault and may succeed with
+        # another.
         raise PeerUnavailableError(error.what, why=error.why, hint=error.hint) from error
 
 

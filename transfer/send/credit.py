@@ -1,7 +1,8 @@
 """Limit the total bytes in flight to all peers (invariant I9). At the limit, links wait instead of buffering.
 
-A link with nothing in flight is always admitted. Otherwise stalled peers could hold all credit and starve healthy ones.
-A fast link divides its bytes by its frame scale (:mod:`kvferry.transfer.send.frame_size`), so a frame costs the same at any rate.
+A link with nothing in flight is always admitted. Otherwise stalled peers could hold all credit and starve healthy ones. A fast
+link sends larger frames (:mod:`kvferry.transfer.send.frame_size`). Its bytes are divided by that size factor before they count
+toward the limit, so a full frame takes the same credit on every link.
 """
 
 from __future__ import annotations

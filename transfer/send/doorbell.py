@@ -21,7 +21,7 @@ class Kind(IntEnum):
     PAGES = 1
     """The worker has written layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens)."""
     LAST = 2
-    """The push has no more pages. The layer and token fields are ignored."""
+    """The worker has reported all pages of this transfer. The record's layer and token fields are ignored."""
 
 
 class Announcement(NamedTuple):

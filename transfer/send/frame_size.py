@@ -1,11 +1,11 @@
-"""Size a link's frames by its measured rate. Pure (no I/O).
+"""Chooses the size of a link's frames, the batches in which it writes pages, from its measured rate. Pure (no I/O).
 
-A frame costs each end the same Python time whatever its size, so frames of a fixed duration bound that overhead at any rate. An
-uncontended link ignores this size for hand-offs that announce all their pages at once.
+A frame costs each end the same Python time whatever its size, so frames of a fixed duration bound that overhead at any rate. If
+nothing else uses the link, a hand-off whose pages are all ready at once may use larger frames.
 
-Frames in flight are the backlog that a new hand-off can wait behind. Priorities and cancellation act on slices, so the frame size
-does not delay them. If a link suddenly slows, that backlog can be two or three frames of the old size, and the first slow one
-shrinks those that follow. Background and rate-capped frames do not grow.
+A new hand-off can wait behind the frames in flight. If a link suddenly slows, those can be two or three frames of the old size,
+after which frames shrink. Priorities and cancellation are not delayed by large frames, because the transport applies them to
+small slices of a frame. Frames of background traffic and of rate-limited links keep the base size.
 """
 
 from __future__ import annotations
@@ -24,20 +24,24 @@ _SAMPLE_BYTES = 4 * FRAME_BYTES
 _MAX_FULL_FRAMES = 4
 # A frame that took this long ends the current rate measurement, even if it was cancelled and therefore counts no bytes.
 _STALL_SECONDS = 0.1
-# The largest frame, in multiples of FRAME_BYTES, matches the largest grant of a default staging pool. It is bounded because the
-# receiver's checksum work can overlap only with later frames.
+# The size of the largest frame, in multiples of FRAME_BYTES. It fits the largest segment that a default staging pool receives at
+# once. There is a limit because the receiver can checksum a frame only after all of it has arrived, while later frames are in
+# flight.
 _MAX_OVERSIZE = 128
-# Planning more contiguous byte ranges than this would noticeably delay a frame's first byte.
+# The maximum number of contiguous byte ranges in one frame. Computing more would noticeably delay the frame's first byte.
 _MAX_RUNS = 32768
 
 
 def choose_oversize(run_bytes: int) -> int:
-    """Return an uncontended link's frame size in multiples of FRAME_BYTES, for pages that are contiguous for ``run_bytes``."""
+    """Return the frame size, in multiples of FRAME_BYTES, for a transfer that has its link to itself.
+
+    ``run_bytes`` is the length of each contiguous byte range of its pages. Shorter ranges give smaller frames.
+    """
     return min(_MAX_OVERSIZE, run_bytes * _MAX_RUNS // FRAME_BYTES)
 
 
 class FrameSizer:
-    """Measures a link while it has frames in flight. ``scale`` is the frame size as a multiple of FRAME_BYTES."""
+    """Measures a link's rate while it has frames in flight. ``scale`` is the frame size as a multiple of FRAME_BYTES."""
 
     def __init__(self) -> None:
         self.scale = 1

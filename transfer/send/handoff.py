@@ -1,4 +1,4 @@
-"""The caller's handle for one outgoing transfer. Its link does the work."""
+"""The caller's handle for one outgoing KV transfer. It delegates all work to the connection to the peer (``Link``)."""
 
 from __future__ import annotations
 
@@ -58,13 +58,14 @@ _UNUSED_FUTURE = _UncancellableFuture()
 class Handoff:
     """Thread-safe handle for the transfer of one request's KV pages into one grant. Created by ``Engine.open``.
 
-    ``on_end`` is a cheaper replacement for its future, which then never completes.
+    If the callback ``on_end`` is given, it receives the outcome. That is cheaper than :attr:`future`, which then never completes.
     """
 
     failing = False
     is_whole = False
     has_claimed_checksums = False
-    oversized = 0  # The batch ID of the hand-off's extra large frame in flight, or 0 if it has none.
+    # The batch ID of the frame in flight that exceeds the usual size because the link was uncontended, or 0 if there is none.
+    oversized = 0
     running_checksums: RunningChecksums | None = None
 
     def __init__(
@@ -114,7 +115,7 @@ class Handoff:
         return self._link.ready(self, span)
 
     def send_all(self) -> None:
-        """Announce all pages and :meth:`finish`, in one step. No page may have been announced."""
+        """Send all of the hand-off's pages and mark it as finished. Use this instead of :meth:`ready`, never after it."""
         self._link.send_all(self)
 
     def wait_for_room(self, seconds: float) -> bool:
@@ -143,7 +144,7 @@ class Handoff:
         return self._link.report(self)
 
     def resolve(self) -> None:
-        """Complete the future of an ended session. This runs callbacks, so the caller must not hold the link's lock."""
+        """Deliver an ended hand-off's outcome. This runs callbacks, so the caller must not hold the link's lock."""
         if self._on_end is not None:
             on_end = self._on_end
             self._on_end = None  # Drop the callback, which usually refers back to this hand-off, to break the reference cycle.

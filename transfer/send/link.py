@@ -136,13 +136,16 @@ class Link:
             self._polled.wait()
 
     def set_timer(self, seconds: float, callback: Callable[[], float]) -> None:
-        """Call ``callback`` on the polling thread after ``seconds``, even if the link is idle. It returns its next delay."""
+        """Call ``callback`` on the polling thread after ``seconds``, even if the link is idle.
+
+        The callback returns the seconds until its next call.
+        """
         self._timer = callback
         self._timer_at = self._clock.now() + seconds
         self.carrier.wake()
 
     def explain_fallback(self, reason: str) -> None:
-        """Replace the reason why a faster path is not used."""
+        """Update the text with which transfer reports explain why this link does not use a faster path, such as RDMA."""
         self._fallback_reason = reason
 
     def mark_used(self) -> None:
@@ -162,7 +165,8 @@ class Link:
     ) -> Handoff:
         """Start a hand-off, or raise the link's error if it has closed.
 
-        ``summing`` computes the source checksums and is required if the ticket requests any, unless ``running`` does.
+        If the receiver requests checksums, pass either ``running``, which hashes the source pages as they become ready, or
+        ``summing``, which hashes them all at the end.
         """
         session = Session(self._layout, ticket, self._source, self.path, self.detail, self._transmitter.get_frame_bytes(traffic))
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing, on_end)
@@ -340,13 +344,17 @@ class Link:
         return None if self._shared.error is not None else self.patience()
 
     def patience(self) -> float:
-        """Return the timeout in seconds for the next :meth:`turn`, and record it so that an earlier deadline wakes the link."""
+        """Return the most seconds that may pass before the link is polled again.
+
+        The wake-up time is also recorded, so that a new hand-off with an earlier deadline knows that it must wake the polling
+        thread.
+        """
         with self._lock:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            # Poll no longer than until the latest hand-off's deadline, so that a new one with the same timeout need not wake this
-            # thread.
+            # Wake up by the latest hand-off's deadline even if it has ended. A new hand-off with the same timeout then expires
+            # after this wait, and need not interrupt it.
             if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:

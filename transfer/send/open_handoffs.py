@@ -21,9 +21,9 @@ class OpenHandoffs:
     """The open hand-offs of one link, with the lock, connection and send queue that the link's components share.
 
     Attributes:
-        lock: The link's lock. It guards this object, the transmitter and the sessions of the hand-offs.
+        lock: The link's lock. It guards this object, the send queue and the state of each hand-off.
         changed: Notified when a hand-off has room for more pages or has failed.
-        handoffs: An ordered set, oldest first.
+        handoffs: The open hand-offs, oldest first, in a dictionary that serves as an ordered set.
         error: The reason why the link has closed, or None while it is open.
         used_at: When the link last ended a transfer.
         last_deadline: The deadline of the transfer that started last.

@@ -20,7 +20,7 @@ __all__ = ["TRANSITIONS", "Chance", "LinkState", "PeerLinks"]
 
 _INITIAL_BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_SECONDS = 2.0
-# An entry is dropped this long after its backoff ends, because most unreachable incarnations never return.
+# An unreachable peer is forgotten this long after its backoff ends, because most such peer processes never return.
 _RETENTION_SECONDS = 60.0
 
 

@@ -35,7 +35,7 @@ class RateLimiter:
     def reserve(self, nbytes: int, now: float, *, is_background: bool) -> tuple[bool, float]:
         """Return True and the time at which ``nbytes`` may be sent, or False and the time at which to try again.
 
-        Only background traffic is refused, when other traffic is using the bucket and it has had its share.
+        Only background traffic gets False, if it has used up its fixed share of the rate while other traffic is being sent.
         """
         seconds = nbytes / self.bytes_per_second
         with self._lock:
@@ -53,7 +53,7 @@ class RateLimiter:
 
 
 class Pacer:
-    """One link's reservation with a limiter. The link's lock guards it."""
+    """Holds the bytes that one link has reserved under the sidecar's send-rate limit. The link's lock guards it."""
 
     def __init__(self, limiter: RateLimiter) -> None:
         self.limiter = limiter
@@ -61,7 +61,10 @@ class Pacer:
         self._start = -math.inf
 
     def schedule(self, nbytes: int, now: float, *, is_background: bool) -> float:
-        """Return when to call again, or a time up to ``now`` if ``nbytes`` may be sent. Repeated calls reserve only once."""
+        """Reserve ``nbytes`` under the rate limit, and return a time. If it is not after ``now``, the bytes may be sent.
+
+        Otherwise call again at that time. Repeated calls for the same bytes reserve them only once.
+        """
         if now >= self._start and nbytes > self._reserved_bytes:
             is_reserved, start = self.limiter.reserve(nbytes - self._reserved_bytes, now, is_background=is_background)
             if not is_reserved:

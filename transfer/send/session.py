@@ -27,7 +27,10 @@ FRAME_BYTES = 4 << 20
 """Maximum payload of a frame, the unit of scheduling, until the link has proved fast enough for larger ones."""
 
 BACKGROUND_FRAME_BYTES = 1 << 20
-"""Maximum payload of a background frame. It equals one native slice, which bounds the delay of higher-priority frames."""
+"""Maximum payload of a background frame.
+
+It equals the smallest unit that the native transport schedules (a slice), which bounds how long it delays higher-priority frames.
+"""
 
 MAX_WAITING_FRAMES = 1024
 """Maximum number of queued frames per hand-off before backpressure applies."""
@@ -87,7 +90,8 @@ class Session:
     # Initial values are class attributes, which makes a session cheaper to create.
     _state = SessionState.OPEN
     _error: KvferryError | None = None
-    _announced: Coverage | None = None  # The first call to ready() creates this record of the announced pages.
+    # Tracks which layers and tokens the engine has reported as ready. It is None until the first call to ready().
+    _announced: Coverage | None = None
     _num_announced_cells = _arrived_cells = _bytes = _num_pages = 0
     _num_queued = 0  # The amount of queued data, counted in frames of the default size.
     _next: tuple[PagesReady, int, int] | None = None
@@ -179,7 +183,8 @@ class Session:
             raise ProtocolError("cannot announce more pages", why="the worker has already marked the hand-off as finished")
         grant = self._ticket.grant
         require_span(span, self._layout.layers, grant.cached_tokens, grant.tokens)
-        # Frames number their layers across the whole model, not within a pipeline stage.
+        # Convert this pipeline stage's layer indices to the model-wide ones that frames use, and drop layers that the receiver
+        # lacks.
         if len(self._layers) < self._layout.total_layers:
             start = self._layout.first_layer + span.first_layer
             first = max(start, self._layers.start)
@@ -201,7 +206,10 @@ class Session:
         return True
 
     def ready_all(self, now: float) -> None:
-        """Queue all pages of the grant and :meth:`finish`, unless the session has failed. No page may have been announced."""
+        """Queue all of the hand-off's pages and mark the end of announcements. Do nothing if the hand-off has failed.
+
+        Raises InternalError if :meth:`ready` has already queued any page.
+        """
         if self._error is not None:
             return
         if self._announced is not None:
@@ -230,7 +238,7 @@ class Session:
         return self._num_queued
 
     def scale_frames(self, scale: int) -> None:
-        """Let the following frames be ``scale`` times as large as ``frame_bytes``."""
+        """Set the maximum size of this hand-off's following frames to ``scale`` times its initial frame size."""
         if self._frame_bytes != scale * self._base_frame_bytes:
             self._frame_bytes = scale * self._base_frame_bytes
             self._next = None
@@ -376,13 +384,19 @@ class Session:
         return -(-self._size(span) // self._base_frame_bytes) or 1
 
     def _size(self, span: PagesReady) -> int:
-        """Return the size of ``span`` in bytes. Its position matters only with sliding windows or unequal layers."""
+        """Return the size in bytes of the KV for the layers and tokens in ``span``.
+
+        With sliding windows or layers of unequal size, it depends on which layers they are, and not only on their number.
+        """
         if self._layout.windows or self._layout.layer_dims:
             return span_bytes(self._layout, span, self._ticket.layout)
         return span.layers * span.tokens * self._cell_bytes
 
     def _count_pages(self, frame: PagesReady) -> int:
-        """Count the target pages whose first uncached token is in ``frame``, so that each page is counted once."""
+        """Return how many of the receiver's pages ``frame`` adds to the hand-off's report.
+
+        A page that is split across frames is counted only for the frame with its first uncached token.
+        """
         size = self._ticket.layout.block_tokens
         cached = self._ticket.grant.cached_tokens
         end = frame.first_token + frame.tokens
@@ -416,9 +430,10 @@ class Session:
 
 
 def _subtract(span: PagesReady, frame: PagesReady, *, by_tokens: bool) -> list[PagesReady]:
-    """Return what remains of ``span`` after its first ``frame``: the rest of the frame's layers, then the later layers.
+    """Return the ranges of layers and tokens that remain of ``span`` after its first part, ``frame``, in sending order.
 
-    With ``by_tokens``, it is the rest of the frame's tokens, then the later tokens.
+    By default, the remaining tokens of the frame's layers precede the later layers. If ``by_tokens`` is set, the remaining layers
+    of the frame's tokens precede the later tokens.
     """
     next_layer = span.first_layer + frame.layers
     num_layers = span.layers - frame.layers

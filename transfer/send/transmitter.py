@@ -1,6 +1,7 @@
 """Decides which frame a link sends next, and submits it as one transport batch.
 
-``scheduler`` interleaves the hand-offs frame by frame. A frame also needs credit, and room under the rate cap.
+``scheduler`` interleaves the hand-offs frame by frame. A frame must also fit under the sidecar's limits on bytes in flight and on
+the send rate.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class Transmitter:
     """The send queue of one link, whose open hand-offs are ``handoffs``. Use it only under the link's lock.
 
     Attributes:
-        control_messages: Encoded frames, which go ahead of all pages.
+        control_messages: Encoded checksum and failure messages, which are sent before any queued page.
         num_blocked: The number of threads that wait on ``changed`` for room in a hand-off's queue.
-        sleeps_until: When the link's next turn is due. Work that is due earlier must wake it.
+        sleeps_until: When the link will next be polled. Code that adds work which is due earlier must wake the polling thread.
     """
 
     def __init__(
@@ -114,7 +115,11 @@ class Transmitter:
         return self._last_batch_id
 
     def submit_unqueued(self, batch: Batch, nbytes: int, now: float, *, is_first: bool) -> bool:
-        """Submit a frame that bypasses the scheduler, if there is capacity. :meth:`end_unqueued` or :meth:`adopt` must follow."""
+        """Submit a frame without queueing it in the scheduler. Return False if the link has no capacity for it.
+
+        After a success, the caller must either report its completion with :meth:`end_unqueued`, or assign it to a hand-off with
+        :meth:`adopt`.
+        """
         counted, credit = _measure_unqueued(nbytes)
         if not (is_first or self._scheduler.is_clear(_HANDOFF)):
             return False
@@ -145,7 +150,7 @@ class Transmitter:
         return handoff
 
     def end_oversized(self, handoff: Handoff) -> None:
-        """Let a hand-off send again after its oversized frame has completed."""
+        """Put a hand-off back in the send queue, which it left while it had a frame above the usual size limit in flight."""
         handoff.oversized = 0
         if handoff.session.has_frames:
             self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
@@ -157,7 +162,10 @@ class Transmitter:
             self._scheduler.scale = self._sizer.scale
 
     def withdraw(self, handoff: Handoff) -> int | None:
-        """Send no more of a hand-off. Return the ID of its batch that the transport has not accepted, if there is one."""
+        """Remove a failed hand-off from the send queue.
+
+        If one of its batches is still waiting for room in the transport, drop that too and return its ID. Otherwise return None.
+        """
         self._scheduler.leave(handoff.traffic, handoff.namespace, handoff)
         if self._deferred is None or self._deferred.id not in handoff.session.on_way:
             return None
@@ -183,7 +191,10 @@ class Transmitter:
         )
 
     def _submit_frame(self, handoff: Handoff, now: float) -> int | None:
-        """Submit a hand-off's next frame and return the bytes charged, or None if the rate cap or byte budget delays it."""
+        """Submit a hand-off's next frame, and return how many bytes it adds to the link's bytes in flight.
+
+        Return None, without sending, if the sidecar's limit on the send rate or on bytes in flight delays the frame.
+        """
         session = handoff.session
         scale = 1 if handoff.traffic is TrafficClass.BACKGROUND else self._sizer.scale
         largest = self._choose_oversize(handoff) if handoff.is_whole and session.count_queued_frames() > scale else 0
@@ -211,8 +222,8 @@ class Transmitter:
     def _choose_oversize(self, handoff: Handoff) -> int:
         """Return the size of an extra large frame as a multiple of FRAME_BYTES, or 0 if other traffic needs fair scheduling.
 
-        Such a frame is the hand-off's last until it completes, and does not count toward the link's bytes in flight. A later
-        hand-off is therefore admitted at once, and the transport interleaves their slices.
+        The hand-off sends nothing else until such a frame completes. The frame does not count toward the link's bytes in flight.
+        A later hand-off is therefore admitted at once, and the transport interleaves small parts of both hand-offs' frames.
         """
         if self._pacer or self._has_weights or len(self._handoffs) > _MAX_OVERSIZED:
             return 0
@@ -248,6 +259,7 @@ class Transmitter:
 def _measure_unqueued(nbytes: int) -> tuple[int, int]:
     """Return what a frame that bypasses the scheduler adds to the link's bytes in flight and to the sidecar's byte budget.
 
-    A frame above FRAME_BYTES adds nothing to the first, and only FRAME_BYTES to the second.
+    A frame above FRAME_BYTES adds nothing for the link and only FRAME_BYTES for the sidecar, so that it does not block later
+    hand-offs.
     """
     return (nbytes, nbytes) if nbytes <= FRAME_BYTES else (0, FRAME_BYTES)
