@@ -36,7 +36,7 @@ class Faults:
     drop: float = 0.0
     """A batch is lost, and completes only when it is cancelled or reaches its deadline."""
     duplicate: float = 0.0
-    """A WRITE is delivered and reported again within ``delay_seconds``, if its window still allows it."""
+    """A WRITE is delivered and reported again within ``delay_seconds``, if the peer still permits writes to those bytes."""
     reorder: float = 0.0
     """A batch overtakes those submitted earlier."""
     delay: float = 0.0
@@ -86,7 +86,7 @@ class FakePeer:
         self._windows[grant] = _Window(epoch, region, allowed)
 
     def close_window(self, grant: GrantId) -> None:
-        """Close the grant's write window, which quiesces immediately."""
+        """Reject further writes to the grant's bytes. This takes effect at once, because no simulated write is ever half done."""
         del self._windows[grant]
 
     def refusal(self, batch: Batch) -> Status:
@@ -298,7 +298,7 @@ class FakeLink:
         return [remote_memory[at : at + length].copy() for at, length in rows]
 
     def _deliver_duplicates(self, now: float) -> None:
-        """Deliver the duplicate writes that are due, regardless of the original batch's fate and without a completion."""
+        """Deliver the injected duplicates of earlier writes whose delay has passed. The sender gets no completion for them."""
         for write in [write for write in self._duplicates if write.due <= now]:
             self._duplicates.remove(write)
             batch = write.batch

@@ -47,7 +47,10 @@ class NativeTransport:
 
 
 class NativeLink:
-    """Implements ``TransportLink`` on top of a native link, which it owns. ``native_link`` is for the shared poller."""
+    """Implements ``TransportLink`` on top of a native link, which it owns.
+
+    The attribute ``native_link`` exposes that link, so that the process's shared polling threads can wait on it.
+    """
 
     def __init__(self, link: native.Link, detail: str) -> None:
         self._link = self.native_link = link

@@ -32,11 +32,11 @@ log = logging.getLogger(__name__)
 RESUME_SECONDS = 0.5
 """Time that a link survives with no connected stream. The peer uses the same grace period."""
 
-# Control messages of this age are resent after a stream fails. A network failure is detected within 10 s (TCP_USER_TIMEOUT in
-# sockets.py; RDMA devices are faster).
+# After a stream fails, the control messages that are at most this old are sent again. That covers all that may be lost, because a
+# network failure is detected within 10 s (TCP_USER_TIMEOUT in sockets.py; RDMA devices are faster).
 _RESEND_WINDOW_SECONDS = 12.0
 _MAX_RECENT_NOTES = 4096
-# Resend in small groups, because the peer treats a burst of control messages as a flood.
+# Control messages are resent in small groups at this interval, because a large burst would trigger the peer's flood protection.
 _RESEND_INTERVAL_SECONDS = 0.02
 _MAX_RESENDS_PER_POLL = 64
 _REDIAL_SECONDS = 1.0
@@ -46,14 +46,14 @@ _MAX_BACKOFF_SECONDS = 5.0
 
 
 class ReconnectingLink(NativeLink):
-    """A native link that reconnects failed streams, one at a time, on the process's set-up threads.
+    """A link to a peer that replaces its failed streams (TCP connections or queue pairs) in the background, one at a time.
 
     ``join(stream, seconds)`` must connect one more stream or raise. Subclasses can override :meth:`left`, :meth:`broke` and
     :meth:`lacks_one` to change how streams are counted.
 
     Attributes:
-        needs_placed_checksums: Checksums are to carry their position, because notes can be repeated or reordered. Set it if the
-            peer supports that.
+        needs_placed_checksums: Whether each checksum message must name its first block, because control messages can be repeated
+            or reordered after a stream fails. Set it if the peer supports that.
     """
 
     needs_placed_checksums = False
@@ -120,7 +120,8 @@ class ReconnectingLink(NativeLink):
                 try:
                     self._connect_stream(self._next_stream, max(0.001, deadline - self._clock.now()))
                 except PeerUnavailableError as error:
-                    # Reserve the second half of the timeout for a fallback path.
+                    # Retry on another route only in the first half of the timeout, which leaves the rest for a fallback such as
+                    # TCP.
                     if spare and unreached(error) and self._clock.now() < deadline - seconds / 2:
                         log.warning("retrying stream on another route %s", shown(peer=self._target, error=error))
                         spare -= 1
@@ -187,7 +188,9 @@ class ReconnectingLink(NativeLink):
         job.add_done_callback(self._check_dial)
 
     def _check_dial(self, job: Future[None]) -> None:
-        if not job.cancelled() and (error := job.exception()):  # The peer rejected the stream, or the link has closed.
+        # An attempt raises only if retrying is pointless, as when the peer has rejected the stream or closed the link, so fail
+        # the link.
+        if not job.cancelled() and (error := job.exception()):
             self._fail(error)
 
     def _redial(self, num_failures: int) -> None:
@@ -237,8 +240,8 @@ class ReconnectingLink(NativeLink):
     def _fail(self, error: BaseException) -> None:
         where = Where(stage=Stage.HANDOFF, peer=str(self._target), path=self._path)
         if not self._stopped.is_set():
-            # Leave out the last attempt's hint. It would mislead, because that attempt had only the remainder of the time for
-            # reconnecting.
+            # Leave the last attempt's troubleshooting hint out of the error. It would mislead, because that attempt may have
+            # failed only for lack of time.
             cause = f"{error.what}: {error.why}".removesuffix(": ") if isinstance(error, KvferryError) else error
             self._error = PeerUnavailableError("the peer was lost", where=where, why=f"reconnecting failed: {cause}")
         self.end()

@@ -32,7 +32,7 @@ class TcpOptions:
         streams: Number of connections per peer.
         sources: Local addresses, one per NIC, assigned to streams round-robin. If empty, the kernel chooses.
         on_connect: Called with the peer's node name and the socket of each new stream.
-        rails: Replaces ``sources`` with addresses that can be steered while links are open.
+        rails: If set, it supplies the local addresses instead of ``sources``, and can move open connections off a faulty NIC.
     """
 
     streams: int = 2

@@ -76,7 +76,8 @@ class LinkSources:
                     # connected.
                     del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
-                        # The listed descriptor was closed after connecting, so the native core's duplicate has to be found.
+                        # The descriptor no longer refers to this socket, because Python closes its own after connecting. List the
+                        # descriptors again to find the native core's duplicate.
                         descriptors = _list_descriptors()
             self._sources = sources
             self._destinations = list(vacant.elements())
@@ -124,7 +125,7 @@ def _list_descriptors() -> dict[str, int]:
 
 
 def _shut_down(fd: int, name: str) -> bool:
-    """Shut a stream down. Return False if ``fd`` has been closed, or reused for anything but the socket ``name``."""
+    """Shut down the TCP socket that /proc/self/fd calls ``name``. Return False if ``fd`` no longer refers to that socket."""
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, duplicate := os.dup(fd))

@@ -64,17 +64,20 @@ class RdmaTransport(NativeTransport):
         self._rails = rails
         self._clock = clock
         self._lock = threading.Lock()
-        # The route search of each peer, ordered from the least to the most recently used.
+        # Maps each peer to the object that tests RDMA routes to it, ordered from the least to the most recently used.
         self._searches: dict[NodeAddress, RouteSearch] = {}
 
     @property
     def is_absent(self) -> bool:
-        """Whether the host has never had an RDMA port, so that using another path is no fallback."""
+        """Whether the host has never had an RDMA port. If so, using TCP is normal and is not reported as a fallback."""
         adapters = self._regions.adapters
         return not (adapters or adapters.explain())
 
     def find_route(self, endpoint: DataEndpoint, target: NodeAddress) -> tuple[bool, str]:
-        """Keep looking for a route in the background. Return whether to call :meth:`connect` now, and why not if known."""
+        """Start any due background tests of RDMA routes to a peer.
+
+        Return whether connecting over RDMA is worth trying now, and the reason why no route works, or "" if none is known.
+        """
         if not self._regions.adapters:
             return False, self._regions.adapters.explain()
         search = self._get_search(endpoint, target)
@@ -86,7 +89,7 @@ class RdmaTransport(NativeTransport):
         return self._connect(endpoint, target, seconds, "")
 
     def connect_rail(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float, port: str) -> RdmaLink:
-        """Like :meth:`connect`, but with a single rail that stays on the local ``port``, such as ``mlx5_0/1``, to probe it."""
+        """Open a link with a single queue pair that stays on the local ``port``, such as ``mlx5_0/1``, to test that port."""
         return self._connect(endpoint, target, seconds, port)
 
     def close(self) -> None:
@@ -115,11 +118,11 @@ class RdmaTransport(NativeTransport):
                 hint = "Test it with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
                 raise ConfigError("no route to the peer works", why=search.explain(), hint=hint)
             num_spare = 0 if only_port else len(ports) - 1
-            # If there are other ports, shorten the test write to leave time for them. No attempt starts after half of the
-            # timeout.
+            # If this host has other ports, shorten the timeout of each route's test write to leave time for trying them. No retry
+            # starts after half of the connect timeout.
             probe_seconds = min(_PROBE_SECONDS, max(_PROBE_SECONDS, seconds) / 3) if num_spare else _PROBE_SECONDS
             link = _Dialer(self._identity, self._regions, self._clock, endpoint, target, search, only_port, probe_seconds).link
-        # The peer may have other ports even if this host has only one.
+        # Allow at least one retry, because the peer may have other ports to try even if this host has only one.
         link.connect(1 if only_port else self._rails, seconds, spare=0 if only_port else max(1, num_spare))
         self._links.add(link)
         return link
@@ -159,7 +162,8 @@ class _Dialer:
         return self.link.choose(allowed, peer)
 
     def _join(self, rail: int, timeout: float) -> None:
-        if rail == 0:  # The target discards any link that an earlier attempt started.
+        # Each attempt to connect the first queue pair uses a new link ID, because the peer discards the link of a failed attempt.
+        if rail == 0:
             self._token = secrets.token_hex(8)
             self._num_attempts = 0
         adapters = self.regions.adapters
@@ -227,8 +231,8 @@ def _allow_fallback(target: NodeAddress) -> Iterator[None]:
 def _probe_rail(queue: Queue, way: Way, mailbox: tuple[int, int, int], target: NodeAddress, seconds: float) -> None:
     """Verify the RDMA route, which the TCP handshake does not exercise. Raises PeerUnavailableError on failure.
 
-    The test write fills one MTU because a switch may drop only large packets. It goes to the peer's mailbox, which the peer does
-    not read until notified.
+    The test write fills one MTU because a switch may drop only large packets. It goes to the peer's buffer for write
+    notifications (its mailbox), which the peer does not read until notified.
     """
     where = Where(stage=Stage.CONNECT, peer=str(target), path=Path.RDMA)
     address, key, slots = mailbox

@@ -46,7 +46,10 @@ Remote = tuple[int, int, int, bool]
 
 
 def _compute_patience(port: Port) -> float:
-    """Return the seconds for which a queue pair on ``port`` may retransmit. A NIC may take four times the nominal timeout."""
+    """Return the most seconds for which a queue pair on ``port`` may retransmit before it fails.
+
+    The result is four times the configured time, because a NIC may stretch its ACK timeout by that factor.
+    """
     settings = port.settings
     return 4 * (settings.retries + 1) * 4.096e-6 * (1 << settings.timeout)
 
@@ -62,18 +65,21 @@ class _Rail:
     mtu: int
     used_at: float  # The time at which the rail connected, or was last seen to have delivered data.
     is_draining: bool = False
-    is_outdated: bool = False  # An outdated rail still works, but is to be replaced with a better one.
-    is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed or its route is dead.
+    is_outdated: bool = False  # Whether this queue pair still works, but is to be replaced with one on a better route.
+    # Whether this host ended the queue pair on purpose, because its local port changed or its route is dead.
+    is_cut: bool = False
     # The time since which the rail's route has seemed dead and the rail has delivered nothing, or infinity.
     suspect_since: float = math.inf
 
 
 class RdmaLink(ReconnectingLink):
-    """An outgoing RDMA link. It owns its rails' queue pairs and closes each once the native link has released it.
+    """An outgoing RDMA link, which consists of several *rails*, each a connected queue pair.
+
+    It owns the queue pairs, and closes each once the native link has stopped using it.
 
     A failed rail reconnects on the best available port. When a better port becomes available, the link connects a rail there and
-    then drains one on its worst port. Rail events and bytes sent are recorded in ``uses``. With a ``search``, the link also
-    follows what that finds out about the local ports that ``list_ports`` returns.
+    then drains one on its worst port. Rail events and bytes sent are recorded in ``uses``. If ``search`` is given, its background
+    route tests also guide the choice among the local ports, which ``list_ports`` returns.
 
     Attributes:
         peer_port: The name of the peer's port on the newest rail, or "" if the peer does not report it.
@@ -96,7 +102,8 @@ class RdmaLink(ReconnectingLink):
         self._uses = uses
         self._ports = PortChoice()
         self._queues: dict[int, _Rail] = {}
-        self._queues_lock = threading.RLock()  # Guards _ports, _queues and _ways.
+        # Guards the port selection (_ports), the connected queue pairs (_queues) and the candidate ports and GIDs (_ways).
+        self._queues_lock = threading.RLock()
         self._ways: Ways = ()
         # The link layer (InfiniBand or Ethernet) of the peer's ports, if they all have the same one.
         self._peer_layer: LinkLayer | None = None
@@ -107,7 +114,8 @@ class RdmaLink(ReconnectingLink):
         self._list_ports = list_ports
         self._sources: dict[str, Source] = {}  # Maps each local port's name to its best GID.
         self._routes_version = -1
-        self._reached_ports: set[str] = set()  # These ports of the peer were reachable when the rails were last reviewed.
+        # The peer's ports that were reachable at the previous check, kept to detect ports that have become reachable since.
+        self._reached_ports: set[str] = set()
         self._review_at = clock.now() + _REVIEW_SECONDS
         self._active_until = -math.inf
         self._has_sent = False
@@ -206,9 +214,10 @@ class RdmaLink(ReconnectingLink):
                 search.request_test(rail.source, rail.destination)
 
     def _cut_dead_rails(self, now: float) -> None:
-        """End the rails whose route has been dead for as long as their retransmissions would last.
+        """Close the link's queue pairs whose route has been known to be dead for as long as their retransmissions would last.
 
-        A queue pair notices an outage only while it sends. Otherwise each rail of each link would cost a transfer one timeout.
+        A queue pair notices an outage only while it sends. If idle ones stayed open, each would later stall a transfer for one
+        timeout.
         """
         if self._search is None:
             return
@@ -240,7 +249,8 @@ class RdmaLink(ReconnectingLink):
             mtus = self._search.list_reached_ports(rail.source)
             has_larger_mtu = min(rail.way.adapter.mtu, mtus.get(rail.route[2], 0)) > rail.mtu
             is_renamed = rail.source.port != str(rail.port)
-            # Only the peer chooses its port, so a rail is reconnected to let it use a port that it has gained.
+            # Mark one queue pair for reconnection for each newly reachable port of the peer. The peer chooses its port only while
+            # connecting, so it could not use the new one otherwise.
             new_ports = sorted(mtus.keys() - known_ports)
             known_ports.update(new_ports[:1])
             rail.is_outdated |= has_larger_mtu or is_renamed or bool(new_ports)
@@ -249,7 +259,10 @@ class RdmaLink(ReconnectingLink):
 
     @contextlib.contextmanager
     def trying(self, port: Port) -> Iterator[tuple[int, int]]:
-        """Wrap a connection attempt on ``port``, yielding the failure counts. An exception puts the port in backoff."""
+        """Wrap a connection attempt on ``port``. An exception puts the port in backoff.
+
+        Yield the consecutive failures on this port, and the failures on all ports since the link last connected a queue pair.
+        """
         try:
             yield self._ports.count_failures(port)
         except BaseException:
@@ -330,7 +343,8 @@ class RdmaLink(ReconnectingLink):
             for rail, why in gone:
                 if rail.is_draining:
                     continue
-                # The port is not at fault if a write came after its grant had ended, or if this host ended the rail.
+                # Do not put the port in backoff if the peer rejected a late write or this host closed the queue pair. Neither is
+                # the port's fault.
                 if why is WorkStatus.REM_ACCESS_ERR or rail.is_cut:
                     self._ports.remove(rail.port)
                 else:
@@ -354,7 +368,8 @@ class RdmaLink(ReconnectingLink):
         self._active_until = self._clock.now() + _ACTIVE_SECONDS
         if is_transport_error:
             self._search.record_failure(rail.source, rail.destination, work_error(why, self._where).why)
-        elif not rail.is_cut:  # The peer has ended the rail.
+        elif not rail.is_cut:
+            # The peer has closed this queue pair, perhaps because its ports have changed, so fetch its RDMA addresses again.
             self._search.relist()
 
     def end(self) -> None:
