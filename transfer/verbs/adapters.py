@@ -85,7 +85,7 @@ def require_software() -> None:
 
 
 def has_ready_port(settings: RdmaSettings) -> bool:
-    """Return whether a port that ``settings`` selects is active and has an address, as it may not yet while its host boots."""
+    """Return whether an RDMA port that ``settings`` selects is active and has a GID. While a host boots, none may be yet."""
     for port in find_expected_ports(settings):
         if settings.devices.allows(port.device, port.number) and rank_gids(replace(port, settings=settings)):
             return True
@@ -98,7 +98,7 @@ def find_expected_ports(settings: RdmaSettings) -> list[Port]:
         with translate_errors("cannot inspect the RDMA devices"):
             return list_expected_ports(discover(), settings)
     except KvferryError:
-        return []  # allowed_ports() runs the same discovery and reports its error.
+        return []  # The error is not logged here, because allowed_ports() runs the same device discovery and reports it.
 
 
 def _probe_ports(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
@@ -150,19 +150,19 @@ class _Opened:
 
 
 class Adapters:
-    """The open adapters of a pool, one per port. Thread-safe.
+    """The open RDMA devices of a KV pool, one :class:`Adapter` per port. Thread-safe.
 
-    They stay as they are unless a ``PortWatcher`` has them follow the host. A port that is down stays open, because registering
-    a pool again takes seconds.
+    The set of ports is fixed unless a ``PortWatcher`` updates it as the host's ports change. A port that is down stays open,
+    because registering the pool's memory again takes seconds.
 
     Attributes:
-        uses: Per-port counters, which outgoing links update.
-        steering: The preferences that links follow. Replace it, before any link connects, to share them.
-        peers: What is known about the routes to other sidecars.
+        uses: Per-port traffic and failure counters, which outgoing links update.
+        steering: Which ports links should prefer or avoid. To share this between pools, assign it before any link connects.
+        peers: Which RDMA routes to other sidecars are known to work.
         ports: The ports that are open and active now.
         on_change: Called with ``ports`` after they have changed.
-        request_scan: Asks the watcher to look at the host again.
-        is_following: Whether it has a watcher, so that ports can appear later.
+        request_scan: Asks the ``PortWatcher`` to read the host's ports again.
+        is_following: Whether a ``PortWatcher`` updates this object, so that ports can appear later.
     """
 
     def __init__(self, ports: Sequence[Port]) -> None:
@@ -175,7 +175,8 @@ class Adapters:
         self.is_following = False
         self.is_closed = False
         self._lock = threading.Condition()
-        self._changing = threading.Lock()  # Serializes the slow changes of adapters and regions. Taken before _lock.
+        # Serializes slow operations: opening or closing devices and registering memory. Take it before _lock.
+        self._changing = threading.Lock()
         self._opened: list[_Opened] = []
         self._retired: list[_Opened] = []
         self._memories: dict[int, HostMemory | DeviceMemory] = {}
@@ -200,11 +201,11 @@ class Adapters:
             self._locate_pool()
 
     def register_dma_buf(self, region: int, fd: int, offset: int, nbytes: int) -> None:
-        """Like :meth:`register_dma_bufs`, for one dma-buf that peers cannot write."""
+        """Register ``nbytes`` of GPU memory, at ``offset`` in the dma-buf ``fd``, on every RDMA device. Peers cannot write it."""
         self.register_dma_bufs(region, [DmaBuf(fd, offset, nbytes, False)], [(0, nbytes, 0, 0)])
 
     def register_dma_bufs(self, region: int, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]) -> None:
-        """Register device memory on every device, and stop using those that refuse. Raises KvferryError if all do."""
+        """Register GPU memory on every RDMA device, and stop using the devices that refuse. Raises KvferryError if all do."""
         memory = DeviceMemory(buffers, pieces)
         found = {}
         failures = {}
@@ -235,7 +236,7 @@ class Adapters:
                 memory.close()
 
     def list_addresses(self, peer: IPAddress | None = None) -> tuple[PortAddress, ...]:
-        """Return the addresses that rails can use. If there are too many, each port keeps its best ones."""
+        """Return the local ports and GIDs that queue pairs can use. Above MAX_ADDRESSES, each port keeps only its best GIDs."""
         by_port = []
         for each in self._opened:
             port = each.adapter.port
@@ -252,12 +253,15 @@ class Adapters:
         return self._inventory.explain(self.ports)
 
     def subscribe(self, owner: _RailOwner) -> None:
-        """Have the owner of incoming rails review them after each change and every few seconds, for as long as it exists."""
+        """Have ``owner.review_rails()`` called after each port change and every few seconds, to close broken inbound queue pairs.
+
+        Only a weak reference to ``owner`` is kept.
+        """
         with self._lock:
             self._owners.add(owner)
 
     def avoid(self, ports: Collection[str], peer: str = "") -> None:
-        """Replace the named ports that are a last resort toward the node ``peer``, or by default toward every peer.
+        """Set the local ports to use only as a last resort toward the node ``peer``, or by default toward every peer.
 
         Outgoing links move their rails without losing a write, and move back once a port is no longer listed. Incoming rails
         stay where they are, but new ones prefer other ports.
@@ -267,10 +271,11 @@ class Adapters:
     def toward(
         self, peer: IPAddress, choose: Callable[[Ways], tuple[Port, Gid]] = _choose_first, seed: str = ""
     ) -> contextlib.AbstractContextManager[Way]:
-        """Return a context with the route to the host ``peer`` that ``choose`` selects.
+        """Return a context manager that yields the local device and GID from which to connect to the host ``peer``.
 
-        ``choose`` gets the fastest ports first, then the least used, then those on the pool's NUMA node. ``seed`` breaks ties.
-        Connect inside the context, which keeps the devices open. Raises ConfigError if no port can reach the peer.
+        The callback ``choose`` selects one of the candidates, which are sorted by speed, then by load, then by whether they are
+        on the pool's NUMA node. ``seed`` breaks ties. Connect inside the context, which keeps the devices open. Raises
+        ConfigError if no port can reach the peer.
         """
         loads = count_rails()
 
@@ -285,12 +290,14 @@ class Adapters:
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
         """Return a context with the local port and GID on which to accept a rail from ``node``.
 
-        ``attempt`` must differ between its handshakes.
+        ``attempt`` seeds the choice for peers that run kvferry 0.1. It must differ in each handshake, so that a retry can get
+        another port.
         """
         ports = self.require_ports()
         gpu = self.steering.gpu
         avoided = self.steering.get_avoided(node)
-        # A version 0.1 peer does not report its failed attempts, so its port is chosen without regard to load or to the GPU.
+        # A peer that runs kvferry 0.1 does not report its failed attempts. Ignore load and GPU affinity when choosing a port for
+        # it, or every retry could get the same unreachable port.
         if not peer.port:
             return self._use(*choose_inbound(ports, peer, attempt, {}, None, avoided))
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
@@ -326,7 +333,7 @@ class Adapters:
             for each in closing:
                 cleanup.callback(each.adapter.close)
 
-    # --- for the watcher ----------------------------------------------------------------------------------------------
+    # --- Methods that PortWatcher calls when the host's RDMA ports change ---
 
     def follow(self, settings: RdmaSettings, peers: KnownPeers, request_scan: Callable[[], None]) -> None:
         self.is_following = True
@@ -347,7 +354,7 @@ class Adapters:
                 self._publish([each.adapter.port for each in changed])
 
     def maintain(self, now: float) -> None:
-        """Close the retired adapters whose rails have ended, and open the active ports that have no adapter."""
+        """Close the devices of lost ports once their queue pairs have ended, and open the active ports that are not open yet."""
         with self._changing:
             if self._opened or self._retired:
                 self._review_rails()
@@ -358,7 +365,7 @@ class Adapters:
                     self._try_open(port, now)
 
     def _refresh(self, opened: _Opened) -> bool:
-        """Update an adapter, or retire it if its device is gone. Return whether anything has changed."""
+        """Query an open port's state again, or stop using the port if its device is gone. Return whether anything has changed."""
         adapter = opened.adapter
         old = adapter.port
         before = old, adapter.mtu, adapter.lid, adapter.pkey_index
@@ -375,7 +382,7 @@ class Adapters:
         return before != (port, adapter.mtu, adapter.lid, adapter.pkey_index)
 
     def _check_removal(self, opened: _Opened) -> None:
-        """Retire an adapter whose device is gone without waiting for a scan, so that the next attempt takes another port."""
+        """After a device error, stop using the port at once if its device is gone, so that a retry takes another port."""
         # Blocking on this lock could deadlock, because close() holds it while it waits for this caller.
         if self.is_following and self._changing.acquire(blocking=False):
             try:

@@ -50,7 +50,10 @@ def _parse_gid(text: str) -> IPAddress:
 
 @dataclass(frozen=True, slots=True)
 class QueueAddress:
-    """The parameters that a peer needs to connect to a queue pair. Version 0.1 does not send those that have a default.
+    """The parameters that a peer needs to connect to a queue pair.
+
+    The *initiator* is the end that connects, and the *target* the end that accepts. Peers that run kvferry 0.1 omit the fields
+    that have a default value.
 
     Attributes:
         packet_sequence: Initial packet sequence number (PSN).
@@ -58,12 +61,15 @@ class QueueAddress:
         mtu: Largest path MTU in bytes.
         reads: Maximum number of incoming RDMA READs in flight.
         port: Name of the port, such as ``mlx5_0/1``.
-        mbps: Its rate in megabits per second.
+        mbps: The port's rate in megabits per second.
         num_failures: From an initiator: its consecutive failures to connect on this port.
-        num_link_failures: From an initiator: its failed attempts and rails on any port since a rail last connected.
+        num_link_failures: From an initiator: its failed attempts and broken queue pairs, on any port, since it last connected a
+            queue pair of this link.
         is_only_layer: From a target: whether all its ports have this port's link layer.
-        keeps_rail: From an initiator: whether the target should prefer this port's rail to the port of its own GPU.
-        excluded: From an initiator: the target's addresses that this GID is not known to reach.
+        keeps_rail: From an initiator: whether the target should prefer its port on the same rail of the fabric as this one,
+            instead of the port nearest to its GPU.
+        excluded: From an initiator: the ports and GIDs that the target should not choose, because this GID is not known to reach
+            them.
     """
 
     qp_number: int

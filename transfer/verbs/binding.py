@@ -52,7 +52,8 @@ def choose_binding() -> tuple[Any, str]:
     except ConfigError as error:
         why = error.what if error.__cause__ is None else f"{error.what}: {error.why}"
     else:
-        # A wheel's copy of libibverbs cannot load the system's providers, and is not the one that the native core calls.
+        # Do not use a pyverbs wheel that bundles libibverbs. That copy cannot load the system's providers, and is not the one
+        # that the native core calls.
         if not folder.with_name("pyverbs.libs").exists():
             return _Pyverbs(), f"in use, loaded from {folder}"
         why = "pyverbs has its own copy of libibverbs"
@@ -65,7 +66,10 @@ def choose_binding() -> tuple[Any, str]:
 
 
 def explain_installation() -> str:
-    """Return instructions for installing pyverbs for this Python, or "" if it is in use. Raises like :func:`choose_binding`."""
+    """Return instructions for installing pyverbs for this Python, or "" if it is in use.
+
+    Raises ConfigError if libibverbs is missing or too old.
+    """
     if choose_binding()[0] is not objects:
         return ""
     return (
@@ -85,7 +89,8 @@ def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:
         ConfigError: pyverbs is not installed or fails to import.
     """
     package = None
-    # Importing pyverbs calls logging.basicConfig(), which does nothing if the root logger has a handler.
+    # Importing pyverbs calls logging.basicConfig(). A temporary root handler makes that a no-op, so that the process's logging
+    # set-up stays unchanged.
     guard = logging.NullHandler()
     logging.root.addHandler(guard)
     try:
@@ -93,7 +98,8 @@ def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:
         importlib.import_module("pyverbs.device")
     except ConfigError:
         raise
-    except Exception as error:  # Cython reports some binary incompatibilities as ValueError, TypeError or KeyError.
+    except Exception as error:
+        # Catch every exception, because Cython reports some binary incompatibilities as ValueError, TypeError or KeyError.
         why = f"{type(error).__name__}: {error}"
         binaries = [str(file) for folder in getattr(package, "__path__", ()) for file in Path(folder).glob("device.*so")]
         if binaries:

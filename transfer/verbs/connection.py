@@ -1,7 +1,7 @@
 """Opens RDMA devices and creates reliable connected (RC) queue pairs on them.
 
-The caller exchanges each end's :class:`QueueAddress` out of band. Unless region keys are enabled, host memory allows no remote
-writes, and a peer can write it only through a memory window.
+The caller exchanges each end's :class:`QueueAddress` out of band. Unless ``--rdma-protection region`` is set, host memory allows
+no remote writes, and a peer can write it only through a memory window.
 """
 
 from __future__ import annotations
@@ -39,13 +39,19 @@ __all__ = ["SEND_DEPTH", "Adapter", "Capacity", "Queue", "QueueAddress", "count_
 log = logging.getLogger(__name__)
 
 _MAX_SGE = 4
-"""Scatter/gather entries per work request. With 16, a NIC's send queue would take four times the memory."""
+"""Scatter/gather entries per work request. It is kept low, because 16 would quadruple the memory of a NIC's send queue."""
 INLINE_BYTES = 72
-"""Inline data per work request. The command that ends a write is sent inline."""
+"""Bytes of inline data per work request. They must hold the message that tells the receiver that a write is complete."""
 SEND_DEPTH = DEFAULT_RDMA.queue_depth
-"""Default work requests in flight per rail: enough for a few slices of up to 1,024 extents each."""
+"""Default send queue depth of a queue pair.
+
+It fits a few of the units in which writes are posted, each of up to 1,024 requests.
+"""
 _MIN_SEND_DEPTH = 1026
-"""Work requests needed for one full slice and its trailer."""
+"""The smallest send queue depth that the native core accepts.
+
+The core posts up to 1,024 writes at a time, and reserves two more entries for the message that reports them to the receiver.
+"""
 _MAX_READS = 16
 """Outstanding RDMA READs per queue pair. This is the limit of ConnectX NICs."""
 _HOP_LIMIT = 64
@@ -95,7 +101,7 @@ class Adapter:
         context: The pyverbs device context.
         pd: The pyverbs protection domain.
         queues: The open queue pairs.
-        is_retired: Whether its owner closes it as soon as its rails have ended.
+        is_retired: Whether the port is no longer used, so that the device is to be closed once its queue pairs have ended.
         mtu: The smaller of the active and the configured MTU in bytes, 256 to 4096.
         max_sends: The limit on send depths. It starts at the advertised one, and drops if the device refuses a queue pair.
 
@@ -106,7 +112,9 @@ class Adapter:
     def __init__(self, port: Port) -> None:
         allow_cleanup_after_removal()
         self.verbs, _ = choose_binding()
-        if objects.is_name_stale(port.device):  # pyverbs can open a device only by the name that libibverbs has for it.
+        # Use kvferry's own binding for a renamed device, because pyverbs finds devices only by the old names that libibverbs has
+        # cached.
+        if objects.is_name_stale(port.device):
             self.verbs = objects
         self.port = port
         self.pkey_index = 0
@@ -131,7 +139,7 @@ class Adapter:
         _open_adapters.add(self)
 
     def refresh(self, port: Port) -> None:
-        """Take the port's current description, and query its LID, MTU and partition. Raises KvferryError on failure."""
+        """Store ``port``, a fresh reading from sysfs, and query its LID, MTU and partition. Raises KvferryError on failure."""
         with translate_errors(f"{port} cannot be queried"):
             attributes = self.context.query_port(port.number)
             self.lid: int = attributes.lid
@@ -158,7 +166,10 @@ class Adapter:
         return max(found, key=table.__getitem__)
 
     def _require_memory_windows(self) -> None:
-        """Allocate a window, because some drivers, such as bnxt_re, advertise windows that only the kernel can use."""
+        """Raise ConfigError unless the device supports type 2 memory windows.
+
+        This allocates one as a test, because some drivers, such as bnxt_re, advertise windows that only the kernel can use.
+        """
         try:
             self.verbs.MW(self.pd, constants.IBV_MW_TYPE_2).close()
         except self.verbs.PyverbsRDMAError as error:
@@ -189,7 +200,8 @@ class Adapter:
             with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
                 return registration.register_memory(self.pd, address, nbytes, access)
         except KvferryError as error:
-            # The size limit is checked only after a failure, because some devices take more than they advertise.
+            # Compare the size with max_mr_size only after registration has failed, because some devices accept more than they
+            # advertise.
             if nbytes <= self._max_region_bytes:
                 raise
             why = f"its max_mr_size is {self._max_region_bytes}, and {error.why}"
@@ -236,7 +248,8 @@ class Queue:
 
     Attributes:
         capacity: The requested depths, reduced to what the device can create.
-        link: The link whose budget the queue pair counts against. Empty for a probe.
+        link: The ID of the peer connection whose share of the device's queue pairs this one counts against. It is empty for a
+            test queue pair.
 
     Raises:
         MemoryUnavailableError: The device is out of resources.
@@ -279,8 +292,8 @@ class Queue:
     def connect(self, peer: QueueAddress, gid: Gid) -> None:
         """Connect to ``peer`` from the source GID ``gid`` and move the queue pair to the ready-to-send state.
 
-        The peer may send once it has connected too. Raises ConfigError if there is no route to the peer's GID. On RoCE that can
-        take a second, so the core does it: pyverbs would hold the GIL meanwhile.
+        The peer may send once it has connected too. Raises ConfigError if there is no route to the peer's GID. Resolving the
+        route can take a second on RoCE, so the native core makes the call. pyverbs would hold the GIL meanwhile.
         """
         adapter = self._adapter
         settings = self._adapter.port.settings
@@ -314,8 +327,8 @@ class Queue:
     def let_write(self, memory: Any, address: int, nbytes: int, *, readable: bool = False) -> int:
         """Bind a writable type 2 memory window to ``nbytes`` at ``address`` in the MR ``memory``, and return its rkey.
 
-        The rkey works only on this queue pair, until it is closed. With region keys, it is the MR's own rkey instead.
-        Raises KvferryError on failure.
+        The rkey works only on this queue pair, until it is closed. Under ``--rdma-protection region``, no window is bound and the
+        MR's own rkey is returned. Raises KvferryError on failure.
         """
         if self._adapter.port.settings.uses_region_keys:
             return int(memory.rkey)
@@ -356,7 +369,8 @@ class Queue:
     def _fit_queue_pair(self, sends: int, receives: int) -> tuple[Any, Capacity]:
         """Create the deepest queue pair with up to ``sends`` entries, and with inline data if the device allows it.
 
-        Neither limit can be queried. mlx5 advertises its depth in units of 64 bytes, and one of these requests takes five.
+        The usable depth and inline size cannot be queried, so they are found by trial. For example, mlx5 advertises its depth in
+        units of 64 bytes, and each of kvferry's work requests takes five units.
         """
 
         def is_refused(depth: int, inline: int) -> bool:

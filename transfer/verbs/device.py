@@ -57,7 +57,7 @@ class LinkLayer(Enum):
     INFINIBAND = "InfiniBand"
     ETHERNET = "Ethernet"
     UNKNOWN = "Unknown"
-    """Reported by devices that use neither, such as AWS EFA."""
+    """Reported by devices that use neither InfiniBand nor Ethernet, such as AWS EFA."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,8 @@ class Gid:
     @property
     def raw(self) -> str:
         """The 128-bit GID as eight groups of four hex digits."""
-        # Recent Python versions format IPv4-mapped addresses in dotted notation, even in `exploded`.
+        # Format the bytes directly, because recent Python versions print IPv4-mapped addresses in dotted notation, even in
+        # `exploded`.
         return (IPv6Address(f"::ffff:{self.address}") if self.address.version == 4 else self.address).packed.hex(":", 2)
 
     def __str__(self) -> str:
@@ -97,7 +98,7 @@ class Port:
         mtu: MTU of the network interface in bytes, or 0 if no interface is visible.
         gbps: Link rate in gigabytes (not gigabits) per second.
         numa_node: The device's NUMA node, or None if unknown.
-        pci_path: As in :class:`PciLocation`. Empty for a software device.
+        pci_path: The PCI host bridge, the bridges below it and the device itself. Empty for a software device.
         settings: How the port is configured when it is opened.
         instance: Identifies the device in this kernel. A rename keeps it, and a driver reload changes it.
     """
@@ -154,7 +155,11 @@ class PciLocation:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """A device's resource limits. The first four apply per queue; the rest are totals across all processes."""
+    """An RDMA device's resource limits.
+
+    ``sge``, ``wr``, ``cqe`` and ``reads`` apply to each queue. ``qp``, ``cq``, ``mr`` and ``memory_windows`` are totals across
+    all processes.
+    """
 
     sge: int
     wr: int
@@ -230,7 +235,8 @@ def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[I
     return Port(
         device=device.name,
         number=number,
-        driver=driver.resolve().name if driver.exists() else _read(device / "node_desc"),  # Software devices have no driver link.
+        # A software device such as soft-RoCE has no driver symlink in sysfs, so its node description is used instead.
+        driver=driver.resolve().name if driver.exists() else _read(device / "node_desc"),
         link_layer=link_layer,
         iwarp=iwarp,
         state=_read(folder / "state").partition(": ")[2],
@@ -255,13 +261,14 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
             continue
         raw = IPv6Address(text)
         address = raw.ipv4_mapped or raw
-        # A GID is recognized as local by its address. The interface's name proves nothing, because sysfs shows it for any
-        # namespace and every pod has a net1.
+        # A GID belongs to this network namespace if its IP address does. Its interface name proves nothing, because sysfs shows
+        # the names of all namespaces, and every pod has a net1.
         is_known = link_layer is LinkLayer.ETHERNET and any(own.version == address.version for own in local)
         is_local = address in local or not is_known
         last_used = index
         has_local |= is_local
-        # A link-local GID does not show that the device is shared, because a port's default GID may be on no interface.
+        # A GID with a foreign address shows that another network namespace shares the device. A link-local one does not, because
+        # a port's default GID may be on no interface.
         is_shared |= not (is_local or address.is_link_local)
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:

@@ -1,4 +1,4 @@
-"""Registers device memory that is scattered over several dma-bufs as one region, with a key for each piece."""
+"""Registers GPU memory that is scattered over several dma-bufs as one region, in which each range has its own lkey and rkey."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ class DmaBuf(NamedTuple):
 
 
 class DmaBufRegion:
-    """The registrations on one adapter, in place of a pyverbs MR. They keep the memory alive without the descriptors.
+    """GPU memory in several dma-bufs, registered on one RDMA device. It is used in place of a pyverbs MR.
+
+    The registrations keep the memory allocated even after the dma-buf descriptors are closed.
 
     Attributes:
-        lkey: (offset, size, address, lkey) of each piece, as the native core takes them.
-        writable: The same with the rkey, for the pieces that peers may write.
+        lkey: (offset, size, address, lkey) of each contiguous range, as the native core takes them.
+        writable: (offset, size, address, rkey) of each range that peers may write.
 
     Raises:
         KvferryError: The adapter cannot register a dma-buf.

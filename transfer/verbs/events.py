@@ -46,15 +46,17 @@ class PortEvents:
 
     def __init__(self) -> None:
         self._netlink: list[socket.socket] | None = None
-        self._contexts: dict[int, objects.Context] = {}  # The open devices are keyed by Port.instance.
-        self._seen: set[int] = set()  # libibverbs has listed these devices at least once.
+        # The open devices, keyed by an ID that survives a rename but not a driver reload (Port.instance).
+        self._contexts: dict[int, objects.Context] = {}
+        # The devices that libibverbs has listed at least once. One that it no longer lists is being removed.
+        self._seen: set[int] = set()
 
     def list_descriptors(self) -> list[int]:
         of_devices = [context.operations.async_fd for context in self._contexts.values()]
         return [*of_devices, *(sock.fileno() for sock in self._netlink or ())]
 
     def list_openable(self) -> list[str]:
-        """Return the devices that libibverbs lists, unless the host has none."""
+        """Return the names of the devices that libibverbs can open. The list is empty until an RDMA port has been seen."""
         try:
             return objects.list_devices() if self._netlink is not None else []
         except _LIBRARY_ERRORS:
@@ -86,7 +88,9 @@ class PortEvents:
 
     def drain(self) -> None:
         for fd in self.list_descriptors():
-            with contextlib.suppress(OSError):  # There are no more events, or netlink has dropped some.
+            # A read fails if no event is left or netlink has dropped some. Neither matters, because the events' contents are not
+            # used.
+            with contextlib.suppress(OSError):
                 for _ in range(_MAX_READS):
                     if not os.read(fd, 4096):
                         break

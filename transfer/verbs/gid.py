@@ -58,9 +58,9 @@ def choose_gid(port: Port, peer: IPAddress) -> Gid:
 
 
 def rank_gids(port: Port, peer: IPAddress | None = None) -> list[Gid]:
-    """Return every GID of ``port`` that is worth a try, best guess first.
+    """Return every GID of ``port`` that might reach a peer, best guess first.
 
-    ``peer`` is the address of the peer's data port. It is only a hint, because RDMA often has a network of its own.
+    ``peer`` is the IP address of the peer's TCP listener. It is only a hint, because RDMA often has a network of its own.
     """
     if (index := _get_fixed_index(port)) is not None:
         return [gid for gid in port.gids if gid.index == index]
@@ -83,7 +83,7 @@ def rank_gids(port: Port, peer: IPAddress | None = None) -> list[Gid]:
 
 
 def is_likely(gid: Gid, peer: IPAddress) -> bool:
-    """Return whether ``gid`` could reach the address of the peer's data port, which suggests that it is in use."""
+    """Return whether ``gid`` could route to ``peer``, the peer's TCP address, which makes it a good first guess for RDMA."""
     return _reaches(gid, _unmap_ipv4(peer))
 
 
@@ -114,7 +114,7 @@ def find_routes(ports: Sequence[Port], peer: IPAddress) -> list[tuple[Port, Gid]
 
 
 def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) -> list[tuple[Port, Gid]]:
-    """Return the routes of :func:`find_routes` to the port with the address ``peer``, best first.
+    """Return the active local ports that may reach the RDMA address ``peer``, each with its source GID, best first.
 
     If any port is in the peer's subnet, only such ports are returned. Ports on ``numa_node`` come first, then faster ones.
     """

@@ -36,7 +36,7 @@ class Inventory:
     def __init__(self, settings: RdmaSettings) -> None:
         self.selected: Sequence[Port] = ()
         self._settings = settings
-        self._absence = ""  # This explains why no port is selected.
+        self._absence = ""  # The reason to report while the host has no RDMA port that the settings select.
         self._has_had_ports = False
         self._lost: list[Port] = []  # These ports have stopped responding since the latest scan.
         self._failures: dict[Port, _Failure] = {}
@@ -59,11 +59,11 @@ class Inventory:
         self._failures = {port: failure for port, failure in self._failures.items() if port in self.selected}
 
     def find(self, port: Port) -> Port | None:
-        """Return the current description of an open port, also after a rename, or None if its device is gone."""
+        """Return the latest scan's entry for an open port, even if it was renamed, or None if its device is gone."""
         return next((each for each in self.selected if each.instance == port.instance and each.number == port.number), None)
 
     def list_due(self, in_use: Collection[Port], now: float) -> list[Port]:
-        """Return the ports to open now."""
+        """Return the selected, active ports that are not open yet and are not waiting to retry after a failure."""
         missing = [port for port in self.selected if port.active and port not in in_use]
         return [port for port in missing if now >= self._failures.get(port, _Failure()).retry_at]
 

@@ -15,7 +15,7 @@ from kvferry.transfer.verbs.way import Registered
 
 @dataclass(frozen=True, slots=True)
 class HostMemory:
-    """Memory that its owner keeps mapped until it is deregistered."""
+    """A range of host memory to register on RDMA devices. Its owner must keep it mapped until it is deregistered."""
 
     address: int
     nbytes: int

@@ -41,16 +41,20 @@ class PortChoice:
         self._num_failures: Counter[Port] = Counter()
         self._num_link_failures = 0
         self._blocked: Collection[Port] = ()
-        # The time of the next rail move is cached, because every poll of the link asks for it.
+        # Caches when a queue pair should next move to a better port, because every poll of the link needs that time.
         self._next_move: float | None = None
 
     def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
-        """Rank the ports that can reach the peer. Until this is called, all are equal."""
+        """Set the preference rank of each local port that can reach the peer. Until this is called, all ports rank equally."""
         self._tiers = tiers
         self._next_move = None
 
     def set_evidence(self, proven: Collection[Port], blocked: Collection[Port]) -> None:
-        """Shorten the backoff of the ports that are known to reach the peer, and move no rail to those known not to."""
+        """Apply the results of route tests to the choice of local ports.
+
+        The ``proven`` ports reach the peer, so their backoff is shortened. The ``blocked`` ones do not, so no queue pair moves to
+        them.
+        """
         self._blocked = blocked
         self._next_move = None
         for port, backoff in self._backoffs.items():
@@ -66,22 +70,25 @@ class PortChoice:
         return bool(self._backoffs)
 
     def move(self, old: Port, new: Port) -> None:
-        """Count one rail under its port's new description instead of the old one, after the port's properties have changed."""
+        """Move one queue pair's count from ``old`` to ``new``, which describe the same port before and after a change."""
         self.remove(old)
         self._rails[new] += 1
 
     def choose(self, ways: Sequence[tuple[Port, Gid]], now: float) -> tuple[Port, Gid]:
-        """Return the candidate of the best tier with the fewest rails that is not in backoff. Ties go to the earlier one.
+        """Return the local port and GID for a new queue pair: the best-ranked candidate that is not in backoff.
+
+        Ties go to the port with the fewest queue pairs, and then to the earlier candidate.
 
         If all are in backoff, return the one that failed least recently.
         """
         return min(ways, key=lambda way: (self._get_failure_time(way[0], now), *self._rank(way[0])))
 
     def choose_safest(self, ways: Sequence[tuple[Port, Gid]], now: float, peer: IPAddress) -> tuple[Port, Gid]:
-        """Choose a port like :meth:`choose`, but after a failure to connect, return the one that is most likely to work.
+        """Return the best-ranked local port and GID or, once a connection has failed, those that are most likely to work.
 
-        There is no time to try all ports of a fabric that the peer is not on. So prefer a port that has a rail, then one in the
-        subnet of the peer's TCP address, then the kind of port that has failed least.
+        The connect timeout is too short to try all ports of a fabric that the peer is not on. So after a failure, prefer a port
+        that already has a queue pair to the peer, then one in the subnet of the peer's TCP address, then one whose link layer and
+        speed have failed least.
         """
         failed = Counter((port.link_layer, port.gbps) for port in self._num_failures)
 
@@ -102,7 +109,7 @@ class PortChoice:
         self._next_move = None
         self._num_link_failures = 0
         del self._num_failures[port]
-        if port in self._backoffs:  # Keep the history so that a flapping port backs off longer each time.
+        if port in self._backoffs:  # End the backoff but keep its count, so that a flapping port backs off longer each time.
             self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
 
     def broke(self, port: Port, now: float) -> None:
@@ -138,7 +145,7 @@ class PortChoice:
         self._backoffs[port] = _Backoff(now, now + seconds, num_periods)
 
     def is_back(self, now: float) -> bool:
-        """Return whether a rail should move, because a port that is not in backoff is better or would even out the rails."""
+        """Return whether a queue pair should move to another port, which is out of backoff and ranks better or is less loaded."""
         if self._next_move is None:
             self._next_move = self._find_next_move()
         return now >= self._next_move

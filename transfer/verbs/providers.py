@@ -24,7 +24,10 @@ _PROVIDERS = {
 
 
 def require_provider(port: Port) -> None:
-    """Raise ConfigError if the port's provider is not registered. Call it only after a failure: RDMAV_DRIVERS also loads one."""
+    """Raise ConfigError if /etc/libibverbs.d does not list the provider library for the port's driver.
+
+    Call this only after opening the device has failed, because RDMAV_DRIVERS can load a provider that is not listed there.
+    """
     provider, version = _PROVIDERS.get(port.driver, ("", 0))
     if not provider or (_CONFIG_DIR / f"{provider}.driver").exists():
         return

@@ -21,21 +21,25 @@ from kvferry.transfer.verbs.libibverbs.abi import IbvMr, load_library
 __all__ = ["register_dma_buf", "register_memory"]
 
 _FIELDS = range(5, 8)
-"""The positions in a pyverbs MR object that may hold its ``ibv_mr`` pointer.
+"""The offsets, in pointer-sized words, at which a pyverbs MR object may hold its ``ibv_mr`` pointer.
 
-Like the native core, this assumes that only pointers precede it.
+Each candidate is dereferenced in turn, which assumes that the fields before the right one are pointers too. The native core
+assumes the same.
 """
 _SCRATCH = ctypes.create_string_buffer(1)
 
 
 def register_memory(pd: Any, address: int, nbytes: int, access: int) -> Any:
-    """Like ``pyverbs.mr.MR(pd, nbytes, access, address=address)``."""
+    """Register ``nbytes`` of host memory at ``address`` without holding the GIL, and return a pyverbs-compatible MR."""
     register = load_library().ibv_reg_mr_iova2
     return _register(pd, address, lambda domain: register(domain, address, nbytes, address, access))
 
 
 def register_dma_buf(pd: Any, fd: int, offset: int, nbytes: int, access: int) -> Any:
-    """Like ``pyverbs.mr.DmaBufMR(pd, nbytes, access, fd, offset)``, but the CPU cannot read or write the result."""
+    """Register ``nbytes`` at ``offset`` in the dma-buf ``fd`` without holding the GIL, and return a pyverbs-compatible MR.
+
+    Unlike pyverbs' ``DmaBufMR``, the result gives the CPU no access to the memory.
+    """
     register = load_library().ibv_reg_dmabuf_mr
     return _register(pd, ctypes.addressof(_SCRATCH), lambda domain: register(domain, offset, nbytes, offset, fd, access))
 

@@ -17,11 +17,14 @@ from kvferry.transfer.verbs.gid import find_routes, is_likely, ports_toward, ran
 __all__ = ["Tier", "choose_inbound", "list_expected_ports", "rank_route", "select_ports", "shuffle_key"]
 
 _ASSIGNED_DISTANCE = -100
-"""The distance of a port that the operator assigned to the GPU. It beats any distance derived from the PCIe topology."""
+"""The GPU-to-port distance that is used for a port which the operator has assigned to that GPU.
+
+Lower is better, and this is below any distance that is derived from the PCIe topology.
+"""
 
 
 class Tier(NamedTuple):
-    """A port's rank, where lower is better. Rails are spread over the ports of the best tier that works."""
+    """The sort key for preferring RDMA ports, where lower is better. A link uses the working ports with the lowest key."""
 
     is_avoided: bool = False
     is_foreign: bool = False
@@ -33,9 +36,10 @@ class Tier(NamedTuple):
 def select_ports(ports: Sequence[Port], settings: RdmaSettings) -> tuple[Port, ...]:
     """Return the ports that ``settings`` lists, with the settings attached.
 
-    Unless it names devices, a RoCE port of another network namespace is left out if this one has its own.
+    Unless ``settings`` names devices, RoCE ports whose addresses belong to other network namespaces are left out, provided that
+    this namespace has a RoCE port of its own.
 
-    Raises ConfigError if that excludes all of them, or if none of them is among those assigned to GPUs.
+    Raises ConfigError if ``--rdma-devices`` matches no port, or if ``--rdma-gpu-devices`` names none of the selected ports.
     """
     selected = tuple(replace(port, settings=settings) for port in ports if settings.devices.allows(port.device, port.number))
     if ports and not selected:
@@ -68,7 +72,10 @@ def _is_foreign(port: Port) -> bool:
 
 
 def list_expected_ports(ports: Sequence[Port], settings: RdmaSettings) -> list[Port]:
-    """Return the active RoCE and InfiniBand ports that should carry transfers. A device list that selects nothing is ignored."""
+    """Return the active RoCE and InfiniBand ports that should carry transfers.
+
+    If ``--rdma-devices`` matches no port, all ports are considered.
+    """
     selected = [port for port in ports if settings.devices.allows(port.device, port.number)] or ports
     return [port for port in selected if port.active and not port.iwarp and port.link_layer is not LinkLayer.UNKNOWN]
 
@@ -79,12 +86,17 @@ def _list_gpus(port: Port) -> list[str]:
 
 def rank_route(port: Port, gid: Gid, gpu: PciLocation | None, avoided: Collection[str]) -> Tier:
     distance = _measure_distance(port, gpu) if gpu else 0
-    rate = math.inf if distance == _ASSIGNED_DISTANCE else port.gbps  # The operator's choice outranks a faster port.
+    # A port that the operator has assigned to this GPU counts as infinitely fast, so that it outranks faster ports.
+    rate = math.inf if distance == _ASSIGNED_DISTANCE else port.gbps
     return Tier(str(port) in avoided, not gid.is_local, -rate, port.link_layer is LinkLayer.ETHERNET, distance)
 
 
 def _measure_distance(port: Port, gpu: PciLocation) -> int:
-    """Return the kernel's distance across NUMA nodes, 0 within one, and less for each PCIe bridge that the devices share."""
+    """Return the distance between an RDMA port and a GPU, where lower is closer.
+
+    Across NUMA nodes, it is the kernel's NUMA distance. Within a node, it is minus the number of PCIe bridges that the two share.
+    A port that the operator has assigned to the GPU is closest.
+    """
     if gpu.path and gpu.path[-1] in _list_gpus(port):
         return _ASSIGNED_DISTANCE
     if port.numa_node is not None and gpu.numa_node not in (None, port.numa_node):
@@ -140,14 +152,16 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The first attempt used the port nearest to the GPU, so its failure does not count against the port on the
-            # initiator's rail.
+            # The peer's first attempt got the port nearest to our GPU, and failed. Discount that failure, so that the next
+            # attempt gets the port that best matches the peer's.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
-    # Without a port of the same name, retries rotate through all ports, because the best one may be the one that fails.
+    # If the preferred local port does not have the name of the peer's port, it may be on another rail and be the one that fails.
+    # Retries therefore rotate through all ports.
     if str(best[0]) != peer.port:
         return [best, *others][on_link % (1 + len(others))]
-    # Retries alternate with the best port, which is the only one that can recover if rails are isolated from each other.
+    # Every second retry returns to the local port with the same name as the peer's, because no other can work if the fabric's
+    # rails are isolated from each other.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best
 
 

@@ -17,10 +17,13 @@ from kvferry.transfer.verbs.way import Condition
 __all__ = ["SLOT_BYTES", "ServedRail"]
 
 _MAX_SLOTS = 512
-"""Mailbox slots, which bound the completed writes that the target has not yet processed. Further writes wait at the initiator."""
+"""The number of slots in the buffer (mailbox) in which a sender reports its completed RDMA writes.
+
+Once that many reports are unprocessed, further writes wait at the sender.
+"""
 
 SLOT_BYTES = 128
-"""Size of one mailbox slot."""
+"""Size in bytes of one slot of the buffer in which a sender reports its completed RDMA writes."""
 
 _SEND_DEPTH = 512
 """Maximum number of memory window binds and invalidations in flight."""
@@ -28,13 +31,15 @@ _SEND_DEPTH = 512
 _MAX_SPARE_WINDOWS = 256
 _BYTES_PER_SPARE_WINDOW = 1 << 20
 _MIN_RAILS_PER_DEVICE = 512
-"""Spare and extra memory windows are limited so that a device has room for at least this many rails."""
+"""Each inbound queue pair limits its use of memory windows, so that a device has enough for this many queue pairs."""
 
 
 class ServedRail:
-    """A queue pair connected to an initiator, and the mailbox in which the initiator reports completed writes.
+    """An inbound queue pair, and the buffer (mailbox) in which the sender reports its completed writes.
 
-    Call ``close`` only after the native endpoint has released both. See :class:`Queue` for ``link`` and the errors raised.
+    Call ``close`` only after the native endpoint has stopped using both. ``link`` identifies the peer connection whose share of
+    the device's queue pairs this one counts against. Raises OverloadedError if that share is used up, and another KvferryError if
+    the set-up fails.
     """
 
     def __init__(self, way: Way, peer: QueueAddress, link: str = "") -> None:
@@ -76,13 +81,20 @@ class ServedRail:
 
     @property
     def regions(self) -> list[Any]:
-        """The pyverbs MRs of the local regions, indexed by region ID. Device memory has its writable pieces instead."""
+        """The pyverbs MRs of the local regions, indexed by region ID.
+
+        For GPU memory, the entry is instead a list with the (offset, size, address, rkey) of each range that peers may write.
+        """
         mrs = [region and region.mr for region in self._way.regions]
         return [mr.writable if isinstance(mr, DmaBufRegion) else mr for mr in mrs]
 
     @property
     def key_policy(self) -> tuple[bool, int, int]:
-        """Whether to use region keys, how many memory windows to preallocate, and how many one grant may bind."""
+        """The settings with which the native core gives the sender write access.
+
+        They are: whether to hand out the rkeys of whole MRs instead of binding memory windows, how many windows to preallocate,
+        and how many windows one transfer's destination may use.
+        """
         settings = self._way.adapter.port.settings
         budget = self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
         if settings.uses_region_keys or any(region and isinstance(region.mr, DmaBufRegion) for region in self._way.regions):

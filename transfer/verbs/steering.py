@@ -21,10 +21,12 @@ class _Listener(Protocol):
 
 
 class Steering:
-    """The GPU to stay close to, the ports to avoid, and whether the fabric's rails reach each other. Thread-safe.
+    """The preferences by which a pool's links choose their RDMA ports. Thread-safe.
+
+    They cover the GPU to stay close to, the ports to avoid, and whether the fabric's rails can reach each other.
 
     Attributes:
-        gpu: The device of the attached rank, if known. Set it before links connect.
+        gpu: The PCI location of the engine rank's GPU, if known. Set it before links connect.
         version: Increases whenever the avoided ports or the host's ports change.
     """
 
@@ -38,7 +40,10 @@ class Steering:
         self._isolated_until = -math.inf
 
     def may_cross_rails(self, now: float) -> bool:
-        """Return whether a peer may accept a connection on another rail of the fabric. If rails are isolated, that times out."""
+        """Return whether a peer may choose a port on another rail of the fabric than the local port's.
+
+        This is False while the rails seem to be isolated from each other, because such a connection would time out.
+        """
         return self._has_crossed or now >= self._isolated_until
 
     def record_connection(self, now: float, *, crossed: bool, was_retry: bool) -> None:
@@ -53,12 +58,12 @@ class Steering:
             self._isolated_until = now + _ISOLATION_SECONDS
 
     def subscribe(self, listener: _Listener) -> None:
-        """Wake ``listener`` after each change, for as long as it exists."""
+        """Call ``listener.wake()`` whenever the avoided ports or the host's ports change. Only a weak reference is kept."""
         with self._lock:
             self._listeners.add(listener)
 
     def avoid(self, ports: Collection[str], peer: str = "") -> None:
-        """Replace the ports that are a last resort toward ``peer``, a pool or a whole sidecar, or toward every peer."""
+        """Set the local ports to use only as a last resort toward ``peer``, which names a pool or a sidecar, or is "" for all."""
         with self._lock:
             previous = self._avoided.pop(peer, frozenset())
             if ports:
@@ -67,7 +72,7 @@ class Steering:
                 self.notify()
 
     def notify(self) -> None:
-        """Have every link review its ports."""
+        """Wake all outgoing RDMA links, so that they reconsider which ports to use."""
         with self._lock:
             self.version += 1
             for listener in self._listeners:

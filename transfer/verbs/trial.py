@@ -70,7 +70,10 @@ class Trial:
             raise InternalError(f"data was corrupted on {self._port}", why="the page read back differs from the page written")
 
     def write_natively(self, landing: int, key: int) -> None:
-        """Write the page through the native core, which depends on pyverbs' object layout and on the libibverbs it loaded."""
+        """Write the test page through the native core, to verify that it works with this host's pyverbs and libibverbs.
+
+        The core depends on the memory layout of pyverbs' objects, and on the libibverbs that pyverbs has loaded.
+        """
         page = (self._pages[0].ctypes.data, _PAGE_BYTES, self._memory.lkey)
         with translate_errors(f"the native core cannot use the queue pairs of {self._port}"):
             status = WorkStatus(try_pair(self._queue.qp, _WRITE_SECONDS, page, (landing, key)))

@@ -1,7 +1,7 @@
 """Keeps the adapters of all pools in step with the host's RDMA ports, on one thread.
 
-An event only means that it is time to read sysfs again. A cheap check every few seconds, a scan after a failed connection and a
-scan every minute cover the events that a container does not get.
+A netlink or device event only triggers a scan of sysfs. A container may not receive all events, so the port states are also
+checked every few seconds, and a full scan runs after a failed connection and once a minute.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ _REQUESTED_SCAN_SECONDS = 10.0
 _SETTLE_SECONDS = 0.05
 """The delay between a port event and the scan. Events come in bursts, and the kernel updates a GID table only after them."""
 _PAUSE_PER_SCAN_SECOND = 10
-"""Limits the CPU time of scans on a host whose interfaces change all the time, such as a busy Kubernetes node."""
+"""After a scan of the ports, events start no new scan for this multiple of its duration.
+
+That limits the CPU time on a host whose interfaces change all the time, such as a busy Kubernetes node.
+"""
 
 
 class PortWatcher:
@@ -112,16 +115,20 @@ class PortWatcher:
                 ports = scanner.scan()
                 for adapters in followers:
                     adapters.update(ports, logs_changes=adapters is followers[0])
-        except (OSError, ValueError) as error:  # A device went away in the middle of the scan.
+        except (OSError, ValueError) as error:  # A device went away in the middle of the scan, so the scan is repeated.
             log.debug("cannot scan the RDMA ports: %s", error)
             scanner.repeat()
-        # Registering a large pool takes seconds, so new ports are opened only after every pool has left the failed ones.
+        # Open new ports only now that every pool has stopped using the failed ones, because registering a large pool's memory
+        # takes seconds.
         for adapters in followers:
             adapters.maintain(time.monotonic())
 
 
 class _Scanner:
-    """Reads the ports, and decides when to do so. An event starts no scan before the monotonic time ``paused_until``."""
+    """Scans the host's RDMA ports in sysfs, and decides when a scan is due.
+
+    To limit CPU time, a port event starts no scan before the monotonic time ``paused_until``.
+    """
 
     def __init__(self, root: Path, events: PortEvents) -> None:
         self._root = root
@@ -152,7 +159,7 @@ class _Scanner:
 
 
 def _wait(wake_fd: int, events: PortEvents, paused_until: float) -> bool:
-    """Wait for an event, a request or the next check, and return whether there was an event."""
+    """Wait for a port event, a pool's request for a scan or the next periodic check. Return whether there was a port event."""
     poller = select.poll()
     for fd in (wake_fd, *events.list_descriptors()):
         poller.register(fd, select.POLLIN)

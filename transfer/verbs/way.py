@@ -38,8 +38,9 @@ class Registered:
 class Way:
     """A route to a peer: the local adapter, the source GID, and the adapter's registrations.
 
-    ``regions`` is indexed by region ID and holds None for a deregistered region. ``is_only_layer`` is whether all open ports
-    have the same link layer. ``mtu``, ``lid`` and ``pkey_index`` are those that the adapter had at the time.
+    ``regions`` is indexed by region ID and holds None for a deregistered region. ``is_only_layer`` is whether all open ports have
+    the same link layer. ``mtu``, ``lid`` and ``pkey_index`` are those that the adapter had when the route was chosen, so that
+    later changes can be detected.
     """
 
     adapter: Adapter
@@ -51,7 +52,7 @@ class Way:
     pkey_index: int = 0
 
     def check(self, path_mtu: int) -> Condition:
-        """Return the condition of a queue pair that was connected through this adapter and GID."""
+        """Return whether a queue pair on this device and GID still works (GOOD), has its port down (DOWN) or is broken (LOST)."""
         adapter = self.adapter
         has_gid = any(gid.index == self.gid.index and gid.address == self.gid.address for gid in adapter.port.gids)
         if adapter.is_retired or not has_gid:
@@ -63,6 +64,9 @@ class Way:
 
 
 def list_rails_to_end(conditions: Mapping[int, Condition]) -> list[int]:
-    """Return the rails of a link that should end now. One whose port is down stays unless another can take over."""
+    """Return the IDs of a link's queue pairs (rails) to close now, given the condition of each.
+
+    Those that cannot recover are always closed. One whose port is down is closed only if a working one can take over.
+    """
     has_good = Condition.GOOD in conditions.values()
     return [rail for rail, each in conditions.items() if each is Condition.LOST or (each is Condition.DOWN and has_good)]

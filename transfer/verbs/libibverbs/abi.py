@@ -107,7 +107,10 @@ class IbvMwBindInfo(Structure):
 
 
 class IbvSendWr(Structure):
-    """``ibv_send_wr`` with its unions flattened: ``remote_addr`` and ``remote_key`` for RDMA, and from ``mw`` on for a bind."""
+    """``ibv_send_wr`` with its unions flattened.
+
+    RDMA reads and writes use ``remote_addr`` and ``remote_key``. A memory window bind uses ``mw``, ``rkey`` and ``bind_info``.
+    """
 
     _fields_ = (
         ("_0", c_uint64 * 2),
@@ -144,7 +147,10 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {  # Each entry has the function's res
 
 @functools.cache
 def load_library() -> ctypes.CDLL:
-    """Return libibverbs, whose functions run without the GIL. Raises OSError, or AttributeError before rdma-core 34."""
+    """Return libibverbs, whose functions run without the GIL.
+
+    Raises OSError if it cannot be loaded, and AttributeError if it is older than rdma-core 34.
+    """
     library = ctypes.CDLL("libibverbs.so.1", use_errno=True)
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, f"ibv_{name}")

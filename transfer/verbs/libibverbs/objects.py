@@ -1,6 +1,6 @@
 """Stand-ins for the pyverbs classes that kvferry uses, with the same names and arguments.
 
-Only a memory region is closed when it is garbage-collected.
+A memory region is closed when it is garbage-collected. All other objects must be closed explicitly.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class PyverbsRDMAError(Exception):
 
 
 def _check(what: str, result: int) -> None:
-    """Raise unless ``result`` is 0. Most calls return an errno, and some return -1 and set it."""
+    """Raise PyverbsRDMAError unless a verbs call's ``result`` is 0. Most calls return an errno; some return -1 and set errno."""
     if result:
         raise PyverbsRDMAError(what, ctypes.get_errno() if result == -1 else abs(result))
 
@@ -85,7 +85,7 @@ def list_devices() -> list[str]:
 
 
 def is_name_stale(name: str) -> bool:
-    """Return whether libibverbs knows this device under another name, or another device under this one."""
+    """Return whether libibverbs' cached device names disagree with the kernel about ``name``, as they do after a rename."""
     try:
         with _hold_devices() as devices:
             return any((device.name == name) != (device.first_name == name) for device in devices)
@@ -238,7 +238,7 @@ class MWBindInfo(abi.IbvMwBindInfo):
 
 
 class _Scoped:
-    """pyverbs frees these objects at the end of a ``with`` block. Here they are ordinary Python memory."""
+    """A context manager that does nothing, for the classes whose pyverbs counterparts are freed by a ``with`` block."""
 
     def __enter__(self) -> Self:
         return self
@@ -263,7 +263,10 @@ class SendWR(abi.IbvSendWr, _Scoped):
         self.remote_addr = address
 
     def set_bind_wr(self, window: MW, info: MWBindInfo) -> None:
-        """Bind ``window`` under its next key, which is then ``rkey``. Only the low byte of a key can change."""
+        """Make this work request bind the memory window with a new key, which is stored in ``rkey``.
+
+        The new key increments the low byte of the old one, because only that byte can change.
+        """
         key = abi.IbvMw.from_address(window.pointer).rkey
         self.mw = window.pointer
         self.rkey = key & ~0xFF | (key + 1) & 0xFF

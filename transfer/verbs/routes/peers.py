@@ -21,11 +21,12 @@ class KnownPeer:
     """What is known about the RDMA addresses of one peer sidecar and the routes to it. ``lock`` guards all of it.
 
     Attributes:
-        addresses: The latest list from any of its pools, which arrived at ``listed_at``.
-        num_changes: How often a pool's list was seen to change.
-        without_surveys: Its pools of releases that have no surveys.
-        max_trials: The size of its surveys, which shrinks while it is too slow to respond to them.
-        idle_state: The addresses and outcomes with which no test was due. Other pools need not look again before ``idle_until``.
+        addresses: The ports and GIDs that any of the peer's pools has reported most recently, at the time ``listed_at``.
+        num_changes: How often the reported addresses have changed. Local pools use it to notice that their copy is stale.
+        without_surveys: The peer's pools that run an earlier kvferry release, which cannot test routes.
+        max_trials: The most routes to test in one handshake. It shrinks while the peer is too slow to respond.
+        idle_state: A snapshot of the addresses and test results, taken when a local pool last found no route test due.
+        idle_until: Until this time, local pools do not look for due tests again, unless that snapshot is outdated.
     """
 
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -40,7 +41,7 @@ class KnownPeer:
 
 
 class KnownPeers:
-    """The most recently used peers, by data port. Thread-safe."""
+    """The RDMA route knowledge for the most recently used peer sidecars, keyed by their host and TCP address. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

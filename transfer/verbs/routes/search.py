@@ -38,7 +38,7 @@ _RELIST_SECONDS = 10.0
 _URGENT_RELIST_SECONDS = 4.0
 """How often to ask for the peer's addresses while no route works."""
 _PERSIST_SECONDS = 60.0
-"""How long a search that has no working route continues after the last request for one."""
+"""While no RDMA route to a peer works, background tests continue for this long after a link last asked for a route."""
 _MIN_CONCLUSIVE_FAILURES = 3
 _MAX_COUNT = 0xFFFF
 
@@ -46,7 +46,8 @@ _MAX_COUNT = 0xFFFF
 class Source(NamedTuple):
     """A local port with its best GID for a peer.
 
-    ``failed_at`` is minus infinity if it is known to work or has not failed lately.
+    ``is_proven`` is whether they are known to reach the peer. ``failed_at`` is the time of their latest failure, or minus
+    infinity if they are known to work or have not failed lately.
     """
 
     port: Port
@@ -56,7 +57,10 @@ class Source(NamedTuple):
 
 
 class _Summary(NamedTuple):
-    """A cached summary of which RDMA routes work, valid while ``state`` is unchanged. Links on TCP read it every second."""
+    """A cached summary of which RDMA routes work, valid for the addresses and test results in ``state``.
+
+    It is cached because each link that has fallen back to TCP reads it every second.
+    """
 
     state: object
     has_working: bool
@@ -64,13 +68,13 @@ class _Summary(NamedTuple):
 
 
 class RouteSearch:
-    """The routes from a local pool to a peer's. Thread-safe.
+    """Tests and tracks which RDMA routes from a local pool to a peer's pool work. Thread-safe.
 
     Args:
-        is_probe: Whether it serves one link probe, which is meant to stay on a route that has failed.
+        is_probe: Whether this object serves a monitoring transfer, which must keep testing a failed route instead of avoiding it.
 
     Attributes:
-        peer_ip: The address of the peer's data port, once it has been reached.
+        peer_ip: The IP address of the peer's TCP listener, once it has been reached.
     """
 
     def __init__(
@@ -87,7 +91,8 @@ class RouteSearch:
         self._lock = self._peer.lock
         self._table = self._peer.table
         self._addresses: tuple[PortAddress, ...] | None = None
-        # The peer's change counter when its RDMA addresses were last fetched, or -1 if they must be fetched again.
+        # The value of KnownPeer.num_changes when this pool last fetched the peer's RDMA addresses. If the two differ, the
+        # addresses are fetched again, so -1 forces a fetch.
         self._num_changes = -1
         self._peer_problem = ""
         self._routes: list[Route] = []
@@ -145,8 +150,8 @@ class RouteSearch:
                 return replace(queue, excluded=excluded, num_failures=0, num_link_failures=0)
             if self._is_probe:
                 return queue
-            # Failure counts come from the route table, which outlives the link, because the peer uses them to rotate through its
-            # ports.
+            # The peer uses our failure count to rotate through its ports. Take the count from the route table, which outlives the
+            # link, so that a new link does not restart that rotation.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
         # If every port of the peer has failed, the addresses that have worked before are allowed again.
@@ -210,7 +215,7 @@ class RouteSearch:
             return not self._table.is_searching or self._has_working_route()
 
     def is_dead(self, source: PortGid, destination: PortGid | None) -> bool:
-        """Return whether a route has failed, and either failed again or lost its port on the peer."""
+        """Return whether an RDMA route has failed twice in a row, or has failed once and the peer no longer lists its port."""
         if destination is None:
             return False
         with self._lock:
@@ -329,7 +334,9 @@ class RouteSearch:
         has_progressed = False
         try:
             has_progressed = self._survey()
-        except ProtocolError:  # Earlier releases refuse a HELLO that has no queue pair.
+        except ProtocolError:
+            # Record that the peer cannot test routes. Earlier releases refuse such a request, because its HELLO frame has no
+            # queue pair.
             self.record_addresses(None)
         except (KvferryError, OSError) as error:
             log.debug("cannot survey the RDMA routes %s", shown(peer=self._target, error=error))

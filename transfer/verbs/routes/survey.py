@@ -1,8 +1,8 @@
-"""Both ends of a survey, which tests many routes in one handshake.
+"""Both ends of a *survey*, which tests many RDMA routes in one handshake.
 
-Each trial connects two small queue pairs and writes a few bytes and then one MTU. A dead route takes a second or more to fail,
-mostly in a system call that waits for ARP, so every trial has a thread. Eight ports with three addresses each have over 500
-routes to a similar host.
+The test of one route, a *trial*, connects two small queue pairs and writes a few bytes and then one MTU. A dead route takes a
+second or more to fail, mostly in a system call that waits for ARP, so every trial has a thread. Testing in sequence would be too
+slow: eight ports with three addresses each have over 500 routes to a similar host.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ T = TypeVar("T")
 
 _WRITE_SECONDS = 0.6
 _SMALL_BYTES = 64
-# The pages are never freed, because a device that is being removed can outlive its queue pairs' handles.
+# The source and destination buffers of all test writes. They are never freed, because a device that is being removed may still
+# access them after its queue pairs have been closed.
 _SOURCE_PAGE = np.zeros(4096, np.uint8)
 _TARGET_PAGE = np.zeros(4096, np.uint8)
 _served_trials = threading.Semaphore(4 * MAX_TRIALS)
@@ -86,7 +87,11 @@ class Survey:
                 self.requests.append(TrialRequest(end.queue.address(end.way.gid), destination))
 
     def finish(self, targets: Sequence[TrialTarget | str]) -> dict[Route, str]:
-        """Return why each route failed, or "" if it works. A busy peer responds only to the first requests."""
+        """Make a test write on each route for which the peer has returned a queue pair in ``targets``.
+
+        Return a mapping from each route to why it failed, or to "" if it works. A busy peer handles only the first routes of a
+        request, and the others are missing from the result.
+        """
         results = dict(self._failures)
         writes = {}
         for (route, end), target in zip(self._opened.items(), targets, strict=False):
@@ -102,7 +107,10 @@ class Survey:
 
 
 class ServedSurvey:
-    """The target's end of a test of RDMA routes. It serves the leading ``requests``, up to the process's limit."""
+    """The accepting end of a test of RDMA routes.
+
+    The process limits its concurrent route tests, so the ``requests`` beyond that limit are dropped.
+    """
 
     def __init__(self, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
         self._ends = _Ends(adapters, is_target=True)
@@ -113,7 +121,7 @@ class ServedSurvey:
             self.requests.append(request)
 
     def connect(self) -> tuple[TrialTarget | str, ...]:
-        """Return the response to each request: where to write, or why the route failed."""
+        """Connect a queue pair for each route to test. Return, for each, where the peer should write or why connecting failed."""
         jobs = [partial(_accept, self._ends.open(request.destination), request) for request in self.requests]
         return tuple(_run_all(jobs))
 

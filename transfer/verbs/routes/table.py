@@ -1,8 +1,8 @@
 """Remembers which routes to a peer sidecar work, and decides which to test next. Pure (no I/O).
 
-A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. Only requested routes are tested
-until a connection has failed or the peer's ports have changed. From then on, every port that lacks a working route, on either
-host, has all its routes tested every few seconds, because a switch that recovers sends no event to either.
+A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. At first, a route is tested only if a
+link asks for that. Once a connection has failed or the peer's ports have changed, every port that lacks a working route, on
+either host, has all its routes tested every few seconds, because a switch that recovers sends no event to either.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAX_KNOWN_REDIAL_SECONDS = 15.0
 
 
 class Outcome(NamedTuple):
-    """The time of the latest test, the number of failures in a row, and the cause of the last one."""
+    """The test history of one RDMA route: when it was last tested, its consecutive failures, and the cause of the last one."""
 
     tested_at: float = -math.inf
     num_failures: int = 0
@@ -49,12 +49,12 @@ _UNTESTED = Outcome()
 
 
 class RouteTable:
-    """The routes to one sidecar, which all local pools share. The caller serializes access.
+    """The test results of the RDMA routes to one peer sidecar, which all local pools share. The caller serializes access.
 
     Attributes:
-        version: Increases with every outcome.
-        is_searching: Whether there has been a reason to test routes.
-        requested: The routes to test soon in any case.
+        version: Increases with every change, so that readers know when their cached results are stale.
+        is_searching: Whether routes are tested systematically, which starts once a connection fails or the peer's ports change.
+        requested: The routes for which a link has requested a test. They are tested even if ``is_searching`` is False.
     """
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class RouteTable:
         self.is_searching = False
         self.requested: set[Route] = set()
         self._routes: dict[PortGid, dict[PortGid, Outcome]] = {}
-        # Maps each local port and GID to the outcome of its real connection attempts.
+        # Maps each local port and GID to the outcome of links' attempts to connect from it, as opposed to background route tests.
         self._attempts: dict[PortGid, Outcome] = {}
         self._stale_before = -math.inf
 
@@ -74,7 +74,8 @@ class RouteTable:
     def record_rail_failure(self, source: PortGid, destination: PortGid | None, why: str, now: float) -> None:
         """Record that an RDMA connection broke or failed to open.
 
-        Without a ``destination``, all routes of ``source`` are suspect.
+        If the peer's port (``destination``) is unknown, all working routes from the local port and GID ``source`` are marked as
+        failed.
         """
         self._attempts[source] = self.get_attempts(source).add_failure(why, now)
         for each in [destination] if destination else self.list_reached(source):
@@ -124,7 +125,7 @@ class RouteTable:
         return [to for to, outcome in routes.items() if outcome.is_working and (among is None or to in among)]
 
     def get_failure_time(self, source: PortGid, now: float) -> float:
-        """Return when anything from ``source`` last failed, or minus infinity if that is long ago."""
+        """Return when a connection or test from the local port and GID ``source`` last failed, or -inf if none has lately."""
         outcomes = [self.get_attempts(source), *self._routes.get(source, {}).values()]
         failed_at = max((each.tested_at for each in outcomes if each.num_failures), default=-math.inf)
         return failed_at if now - failed_at < _FORGET_SECONDS else -math.inf
@@ -136,7 +137,7 @@ class RouteTable:
         return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
 
     def plan_survey(self, routes: Sequence[Route], now: float, max_trials: int = MAX_TRIALS) -> list[Route]:
-        """Return the routes to test now. ``routes`` is the result of :func:`list_routes`."""
+        """Return up to ``max_trials`` routes that are due for a test. ``routes`` has all candidates, likeliest to work first."""
         self.requested.intersection_update(routes)
         if not self.is_searching:
             return [route for route in routes if route in self.requested][:max_trials]
