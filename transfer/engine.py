@@ -1,4 +1,4 @@
-"""Entry point for sending KV pages. Selects the path and keeps one link per peer incarnation."""
+"""Entry point for sending KV pages. Selects shared memory, RDMA or TCP, and keeps one connection (link) per peer process."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 _CONNECT_SECONDS = 5.0
 # A connect attempt with a shorter timeout says nothing about the peer, so it neither starts a backoff nor fails other waiters.
 _MIN_CONCLUSIVE_SECONDS = 1.0
-# Each link costs a few descriptors and, with RDMA, about 1 MB of queues.
+# The number of peer connections is capped, because each costs a few file descriptors and, with RDMA, about 1 MB of queues.
 _MAX_LINKS = 1024
 _MAX_BYTES_IN_FLIGHT = 64 << 20
 # How often a link that fell back to TCP asks whether RDMA has a route.
@@ -84,16 +84,17 @@ class Engine:
     """Sends KV pages from the local pool to peers. Thread-safe.
 
     Args:
-        address: This node and its incarnation.
+        address: The node ID of the local pool and its incarnation, an ID that changes at every restart.
         layout: Layout of the pool, which must start at offset 0 of region 0 in every transport.
-        transports: Available transports by path.
+        transports: The transport for each available path (shared memory, RDMA or TCP).
         path_policy: Allowed paths, in order of preference.
         host_id: ID of this host, compared with ``DataEndpoint.host`` to detect same-host peers.
         clock: Monotonic clock for deadlines.
         chance: Random generator for backoff jitter.
-        run: Arranges repeated calls to a new link's ``turn``. By default the process's polling threads make them.
-        checks: Computes checksums, and is required if a target requests them. The engine closes it.
-        weights: Fair-queueing weights of namespaces that share a link. The default weight is 1.
+        run: Starts polling a new peer connection, by having its ``Link.turn`` called repeatedly. By default the process's shared
+            polling threads do that.
+        checks: Computes checksums, and is required if a receiver requests them. The engine closes it.
+        weights: Fair-queueing weights of the tenant namespaces that share a link. The default weight is 1.
         limiter: Caps the send rate on network paths. Several engines can share it.
     """
 
@@ -127,7 +128,8 @@ class Engine:
         self._peers = PeerLinks()
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
-        # The connection attempts in progress. A result of None tells the waiting threads to make their own attempt.
+        # Maps each peer to its connection attempt in progress. If that future yields None, each waiting thread makes its own
+        # attempt.
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}
         self._retrying: dict[Link, Future[None]] = {}  # These attempts to replace TCP links with RDMA run in the background.
         # TCP links that RDMA has replaced finish their hand-offs, and close after their idle timeout.
@@ -142,7 +144,7 @@ class Engine:
         traffic: TrafficClass = TrafficClass.HANDOFF,
         namespace: Namespace = NO_NAMESPACE,
     ) -> Handoff:
-        """Start a hand-off into the ticket's grant, connecting to the peer if necessary.
+        """Start sending a prompt's KV to the receiver and blocks that ``ticket`` names, connecting to it if necessary.
 
         ``source_blocks`` hold the prompt's tokens in order. The hand-off fails if it is not done within ``timeout_seconds``.
 
@@ -175,9 +177,9 @@ class Engine:
         namespace: Namespace = NO_NAMESPACE,
         on_end: OnEnd | None = None,
     ) -> Handoff | None:
-        """Start a hand-off as :meth:`open` does, but never connect or block. Return None if there is no live link to the peer.
+        """Start sending a prompt's KV over an existing connection, without blocking. Return None if the peer is not connected.
 
-        If ``on_end`` is given, it gets the outcome, and the hand-off's future never completes.
+        If the callback ``on_end`` is given, it receives the outcome, and the returned hand-off's future never completes.
         """
         table = self._validate_source_blocks(source_blocks, ticket)
         if timeout_seconds <= 0:
@@ -195,9 +197,10 @@ class Engine:
     def try_send(
         self, ticket: Ticket, source_blocks: Sequence[BlockId], timeout_seconds: float, namespace: Namespace, on_end: OnEnd
     ) -> BlockSend | None:
-        """Send pages that are all ready as a single frame, which is cheaper than opening a full hand-off.
+        """Send fully computed blocks in one write, which is cheaper than a hand-off that tracks the progress of layers.
 
-        Return None if that is not possible, in which case the caller must use :meth:`try_open`.
+        Return None if this shortcut does not apply, for example because the peer is not connected or has another block size. The
+        caller must then use :meth:`try_open`.
         """
         link = self._links.get(ticket.target)
         if link is None or link.carrier.ended or timeout_seconds <= 0:
@@ -210,7 +213,10 @@ class Engine:
         return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end)
 
     def connect(self, ticket: Ticket) -> None:
-        """Connect to the ticket's target with the full connect timeout. Raises the errors of :meth:`open`."""
+        """Connect to the receiver that issued ``ticket``, with a fixed timeout that no request's deadline shortens.
+
+        Raises PeerUnavailableError if the receiver is unreachable, and ConfigError if the path policy allows no path to it.
+        """
         self._get_link(ticket, self._clock.now() + _CONNECT_SECONDS)
 
     def is_linked(self, target: NodeAddress) -> bool:
@@ -380,7 +386,7 @@ class Engine:
         return isinstance(transport, RdmaTransport) and transport.is_absent
 
     def _retry_rdma(self, fallback: _Fallback) -> None:
-        """Give the hand-offs that start from now on an RDMA link, if the peer can be reached that way."""
+        """Try to replace a TCP fallback link with an RDMA link for new hand-offs. If that fails, schedule the next attempt."""
         target = fallback.link.target
         try:
             conn = self._transports[Path.RDMA].connect(fallback.endpoint, target, _CONNECT_SECONDS)
@@ -442,7 +448,8 @@ class Engine:
                     raise overloaded from error
                 if isinstance(error, OSError):
                     raise
-                # In a container with its own mounts, the ticket's socket path may lead to another sidecar, or to this one.
+                # Also try the next path if the wrong sidecar has answered. In a container with its own mounts, the peer's Unix
+                # socket path may lead to another sidecar, or to this one.
                 if next_path is None or not (isinstance(error, OtherNodeError) or unreached(error)):
                     raise
                 fields = shown(peer=ticket.target, error=error)
@@ -466,7 +473,10 @@ def _too_late(target: NodeAddress) -> DeadlineExceededError:
 
 
 def _build_plans(layout: Layout, source_blocks: Offsets, ticket: Ticket) -> Plans:
-    """Validate the ticket's blocks and return the hand-off's planner. Raises ProtocolError or LayoutMismatchError."""
+    """Validate the receiver's blocks in ``ticket``, and return the planner that computes which byte ranges to copy.
+
+    Raises ProtocolError if those blocks are invalid, and LayoutMismatchError if the two KV layouts are incompatible.
+    """
     blocks = ticket.grant.blocks
     if len(blocks) < ticket.layout.blocks_for(ticket.grant.tokens):
         raise ProtocolError(f"the ticket has only {len(blocks)} blocks for {ticket.grant.tokens} tokens")

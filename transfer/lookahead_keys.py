@@ -1,7 +1,8 @@
 """Block keys for engines whose KV depends on later tokens, as with EAGLE. Stored data depends on their derivation. Pure (no I/O).
 
 An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. The
-prompt's first ``lookahead`` tokens enter the root of the chain, and the blocks are hashed from there on.
+prompt's first ``lookahead`` tokens go into the seed of the chained block hash, and the remaining tokens are divided into blocks
+and hashed.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _ANNOUNCED = re.compile(r"lookahead ([0-9]{1,4});(.*)", re.DOTALL)
 
 
 def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -> tuple[_Tokens, Sequence[bytes]]:
-    """Return the tokens and extra keys to pass to :func:`kvferry.keys.block_keys`."""
+    """Return the tokens and extra keys to pass to :func:`kvferry.keys.block_keys`.
+
+    The first ``lookahead`` tokens become an extra key, so that each block's key also covers that many following tokens.
+    """
     if not lookahead:
         return tokens, extra_keys
     first = tokens[:lookahead]
@@ -31,7 +35,7 @@ def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -
 def join_salt(weights: str, lookahead: int) -> str:
     """Encode the weights' identity and the number of lookahead tokens as the ``key_salt`` that is announced to routers.
 
-    Sidecars of every release pass that field on.
+    Both share that existing field, because sidecars of earlier releases also forward it to routers.
     """
     return f"lookahead {lookahead};{weights}" if lookahead else weights
 

@@ -43,9 +43,11 @@ __all__ = [
     "split",
 ]
 
-# The number of cached span shapes. A layer-wise hand-off has one shape per prefill chunk, and sends the chunks in order.
+# How many copy plans a hand-off caches, each for one token range and layer count. A few suffice, because a layer-wise hand-off
+# reuses one plan throughout a prefill chunk, and sends the chunks in order.
 _SHAPE_CACHE_SIZE = 8
-_LAYOUT_CACHE_SIZE = 64  # The number of cached pairs of layouts. A node needs one pair for each kind of peer.
+# Copy geometry is cached for this many pairs of source and destination layouts. A pool needs one for each kind of peer.
+_LAYOUT_CACHE_SIZE = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +83,8 @@ class Overlap(NamedTuple):
 
     Attributes:
         cell_bytes: Bytes of one token in one layer, or in the largest layer if they differ.
-        is_block_major: Whether a range of whole blocks takes fewer copies than a range of layers. Sliding windows rule that out,
-            because each range would carry the window at its own end.
+        is_block_major: Whether to split a transfer by blocks instead of by layers, because that takes fewer copies. It is False
+            with sliding windows, because each part would then send a window of its own, although only the last is needed.
     """
 
     shard: Shard
@@ -92,7 +94,7 @@ class Overlap(NamedTuple):
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def find_overlap(*layouts: Layout) -> Overlap:
-    """Return the layers and KV heads that two layouts both hold, or all those of one. Compatibility is not checked."""
+    """Return the layers and KV heads that the one or two given layouts all hold. Their compatibility is not checked."""
     ours = layouts[0]
     theirs = layouts[-1]
     shard = ours.shard & theirs.shard
@@ -101,7 +103,10 @@ def find_overlap(*layouts: Layout) -> Overlap:
 
 
 def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
-    """Return the copy pattern between two pools, if it is the same for every block. Raises LayoutMismatchError."""
+    """Return the geometry for copying whole blocks between two pools, or None if the byte ranges differ from block to block.
+
+    Raises LayoutMismatchError if the layouts are incompatible.
+    """
     shard = _common_to(src, dst)
     return shard.pools if shard.block_tokens else None
 
@@ -109,7 +114,8 @@ def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
 def shorten_prefix(blocks: Sequence[BlockId], num_cached: int) -> Sequence[BlockId]:
     """Return the first ``num_cached`` entries of a block table, or only one of them if they are all the same.
 
-    The table of a staged segment repeats one placeholder for thousands of earlier blocks, which is then validated once.
+    When a prompt is received in segments, each segment's table repeats one placeholder ID for thousands of earlier blocks. This
+    lets the caller validate that ID only once.
     """
     if 1 < num_cached <= len(blocks) and (placeholder := blocks[0]) == blocks[num_cached - 1]:
         is_repeated = blocks.count(placeholder) - blocks[num_cached:].count(placeholder) == num_cached
@@ -210,9 +216,10 @@ def split(layout: Layout, span: PagesReady, most_bytes: int) -> Iterator[PagesRe
 
 
 def cut_blocks(layout: Layout, span: PagesReady, cell_bytes: int, max_bytes: int) -> PagesReady:
-    """Return the leading blocks of ``span`` that fit in ``max_bytes``, or the first part that :func:`split` makes of one block.
+    """Return the leading part of the layers and tokens in ``span`` that fits in ``max_bytes``, ending at a block boundary.
 
-    ``cell_bytes`` is the size of one token in one layer.
+    If not even one block fits, return some layers or tokens of the first block. ``cell_bytes`` is the size of one token in one
+    layer.
     """
     size = layout.block_tokens
     first = span.first_token
@@ -255,7 +262,7 @@ def _format_range(first: int, count: int) -> str:
 class _CommonShard:
     """The layers and heads that a set of ranks all hold, as model-wide indices. ``layout`` supplies the sliding windows.
 
-    ``block_tokens`` is the block size if all blocks of all pools have the same runs, and otherwise 0.
+    ``block_tokens`` is the block size if every block is copied as the same pattern of byte ranges, and otherwise 0.
     """
 
     layers: range
@@ -297,7 +304,10 @@ def _common_to(*layouts: Layout) -> _CommonShard:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _separate_layers(*layouts: Layout) -> dict[int, tuple[Pools, tuple[int, ...]]]:
-    """Return each common layer of layouts with ``layer_dims`` as single-layer pools and their byte offsets."""
+    """Describe each layer that the layouts share as a pool of its own, for models whose layers differ in size.
+
+    Return a mapping from the layer to its single-layer geometry and its byte offset in each real pool.
+    """
     layers, heads = layouts[0].shard & layouts[-1].shard
     singles = [replace(each, layers=1, first_layer=0, windows=(), layer_dims=(), layer_order=()) for each in layouts]
     pools = {dim: Pools(tuple(replace(each, head_dim=dim) for each in singles), heads) for dim in set(layouts[0].layer_dims)}
@@ -323,7 +333,10 @@ class _MixedWalk:
 
 
 class _SpanMapper:
-    """Maps spans to byte runs in the pools of ``shard``, given one block table per pool. See :func:`plan` for errors."""
+    """Maps ranges of layers and tokens to byte ranges in one or two pools, given one block table per pool.
+
+    Raises ProtocolError if a range or one of its blocks is out of bounds.
+    """
 
     def __init__(
         self, shard: _CommonShard, tables: Sequence[Blocks], tokens: int | None, max_shapes: int = 1, in_pools: bool = False
@@ -336,7 +349,7 @@ class _SpanMapper:
         self._tables = tables
         self._max_shapes = max_shapes
         self._in_pools = in_pools
-        # The general planner is created on demand, because whole blocks take a faster path.
+        # The planner for arbitrary token ranges is created on first use, because transfers of whole blocks do not need it.
         self._walk: Walk | _MixedWalk | None = None
 
     @property
@@ -369,10 +382,11 @@ class _SpanMapper:
 
 
 class Plans(_SpanMapper):
-    """Plans the copies of one hand-off span by span, from side 0 (source) to side 1 (destination). Not thread-safe.
+    """Plans the copies of one hand-off for one range of layers and tokens at a time. Not thread-safe.
 
-    The runs for a span's shape are computed once and shifted for other layers. See :func:`plan` for arguments and errors. Set
-    ``in_pools`` to skip bounds checks if the caller has already validated all block IDs.
+    In the results, index 0 is the source pool and index 1 the destination. The byte ranges of a token range are computed once and
+    shifted for other layers. See :func:`plan` for arguments and errors. Set ``in_pools`` to skip bounds checks if the caller has
+    already validated all block IDs.
     """
 
     def __init__(

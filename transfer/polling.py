@@ -1,7 +1,7 @@
 """Serves all outgoing links and all receivers of the process on a few shared threads.
 
-The threads wait in the native core, which returns every link and endpoint that has results. One wake-up therefore serves all
-that are ready. The core never waits for one peer, so a turn must not either.
+The threads wait in the native core, which returns every link and endpoint that has results. One wake-up therefore serves all that
+are ready. The core never waits for one peer, and the Python handlers must not either, because that would stall all other links.
 """
 
 from __future__ import annotations
@@ -22,11 +22,16 @@ _MAX_THREADS = 4 if len(os.sched_getaffinity(0)) >= 16 else 2
 _RETRY_SECONDS = 0.1
 
 Turn = Callable[[float], float | None]
-"""Waits up to the given seconds for results and handles them. Returns the longest time until its next call, or None to end."""
+"""A polling function, which waits up to the given seconds for a link's or an endpoint's results, and handles them.
+
+It returns the most seconds that may pass until its next call, or None to stop being polled.
+"""
 
 
 def start_polling(source: object, turn: Turn) -> threading.Event:
-    """Call ``turn`` whenever the native link or endpoint ``source`` has results, and return an event that is set after the last.
+    """Call ``turn`` whenever the native link or endpoint ``source`` has results, until ``turn`` returns None.
+
+    Return an event that is set after that last call.
 
     The calls never overlap, but may come from different threads. Any other source, such as one of the pure-Python fallback,
     gets a thread of its own. Raises RuntimeError if there is no thread and none can be started.

@@ -1,6 +1,6 @@
 """The hashes under which routers know the blocks in an engine's own cache.
 
-Engines send them, so they must not change. Pure (no I/O).
+Engines compute them too and send them to routers, so the hash function must stay the same across releases. Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ _MASK = (1 << 64) - 1
 
 
 def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArray[np.uint32], block_size: int) -> list[int]:
-    """Return a hash chain over the full blocks. An engine's own hashes depend on its configuration and may be randomly seeded.
+    """Return a chained hash for each full block of ``tokens``, by which routers recognize cached prefixes.
+
+    Routers cannot use an engine's own hashes, which depend on its configuration and may be randomly seeded.
 
     ``parent`` is the hash of the previous block or, at the start of a prompt, the adapter's name and the cache salt, if any.
     """

@@ -45,7 +45,10 @@ def hash_prompt(
     extra_keys: Sequence[bytes] = (),
     block_extras: Mapping[int, bytes] = MappingProxyType({}),
 ) -> list[BlockKey]:
-    """Return the same keys as :func:`kvferry.keys.block_keys`. It is fastest for the result of :func:`pack_tokens`."""
+    """Return the store's key for each full block of a prompt, reusing the cached keys of recently hashed prefixes.
+
+    The keys equal those of :func:`kvferry.keys.block_keys`. It is fastest if ``token_ids`` is an array of uint32.
+    """
     if not _HAS_CORE:
         return block_keys(namespace, fingerprint, block_tokens, token_ids, extra_keys, block_extras)
     packed = pack_tokens(token_ids).tobytes()
@@ -63,7 +66,10 @@ def hash_prompt(
 
 
 def _hash_chunks(parent: bytes, packed: bytes, block_tokens: int) -> list[BlockKey]:
-    """Return the keys of the blocks that follow ``parent``. Only whole chunks are remembered."""
+    """Return the chained keys of the blocks in the ``packed`` tokens. ``parent`` is the key that precedes the first.
+
+    Keys are cached in fixed-size chunks of blocks. The blocks after the last whole chunk are hashed on every call.
+    """
     chunk_bytes = min(_MAX_CHUNK_TOKENS // block_tokens, _MAX_CHUNK_BLOCKS) * block_tokens * _TOKEN_BYTES
     keys: list[BlockKey] = []
     start = 0

@@ -1,11 +1,12 @@
 """Receive KV pages: listen on a Unix socket for same-host peers and on TCP for all others.
 
-After the handshake, the native endpoint serves the connection. It applies writes that fall within an open window and rejects the
-rest. The process's polling threads forward the endpoint's events to the :class:`Gate`.
+After the handshake, the native endpoint serves the connection. It applies writes that fall within an open *window*, the byte
+ranges that a sender may write, and rejects the rest. The process's polling threads forward the endpoint's events to the
+:class:`Gate`.
 
-A peer that stalls in the middle of a write keeps the window from quiescing, which holds a failed grant's blocks in quarantine.
-The endpoint therefore closes that stream 0.5 seconds after the window closes. A shared-memory peer cannot stall a write, because
-the receiver does the copying.
+A peer that stalls in the middle of a write would keep the blocks of a failed transfer from being reused. The endpoint therefore
+closes that peer's connection 0.5 seconds after the window closes. A shared-memory peer cannot stall a write, because the receiver
+does the copying.
 """
 
 from __future__ import annotations
@@ -68,12 +69,12 @@ class Gate(Protocol):
     """Handler for receiver events, implemented by the owner of the grant table.
 
     Calls never overlap, and must return quickly because their threads also serve other pools. The methods must tolerate events
-    for grants that have ended. A window has the same ID as its grant. ``source``, the writer's layout, is passed only if its
-    shard differs from the receiver's.
+    for grants that have ended. The endpoint identifies a grant's writable bytes (its window) by the grant's ID. ``source``, the
+    writer's layout, is passed only if its shard differs from the receiver's.
     """
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
-        """Handle a completed write of ``nbytes`` bytes that the writer tagged as ``span``."""
+        """Handle a sender's completed write of ``nbytes`` bytes, which hold the layers and tokens in ``span``."""
 
     def vouched(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
@@ -81,7 +82,7 @@ class Gate(Protocol):
         """Handle the writer's next checksums for a grant. None means that the writer does not support checksums."""
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """Handle the quiescence of a closed window: no write to it is still in progress."""
+        """Handle the end of the last write in progress to a grant's blocks, after new writes to them were forbidden."""
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
         """Handle the writer's abort or disconnection."""
@@ -90,8 +91,8 @@ class Gate(Protocol):
 class _Writer(Struct, frozen=True):
     """The peer of an inbound link.
 
-    ``source`` has its layout only if its shard differs, because event handlers written for version 0.1 do not accept that
-    argument.
+    ``source`` has the extra arguments for the receiver's event handlers: the peer's layout if its layers or heads differ from the
+    receiver's, and otherwise nothing, because handlers written for kvferry 0.1 do not accept that argument.
     """
 
     where: Where
@@ -100,7 +101,7 @@ class _Writer(Struct, frozen=True):
 
 
 class Receiver:
-    """Data-plane server that lets peers write to open windows and read from readable regions.
+    """Data-plane server that lets peers write the byte ranges opened for them, and read from readable regions.
 
     Args:
         regions: Memory to serve. The caller keeps ownership.
@@ -109,7 +110,8 @@ class Receiver:
         tcp_listen: HOST:PORT to listen on. Port 0 selects a free port. With None, pass TCP connections to :meth:`serve`.
         refusals: Counts rejected connections and operations.
         verify: With FULL, peers that do not send checksums are rejected.
-        merges_writes: Whether the gate may get adjacent writes as one. A receiver that falls behind then catches up cheaply.
+        merges_writes: Whether adjacent writes may be reported to ``gate`` as one event. A receiver that falls behind then catches
+            up cheaply.
 
     Raises:
         ConfigError: A listening socket cannot be created.
@@ -299,7 +301,8 @@ class Receiver:
                 "closing link after an invalid control message %s", shown(peer=peer and peer.identity.address, error=error)
             )
             self._count_refusal(error.reason)
-            # drop() waits for the peer's last write, so run it on another thread. LINK_ENDED follows.
+            # drop() waits for the peer's last write, so run it on another thread. The link is cleaned up when its LINK_ENDED
+            # event arrives.
             self._ending.add(link)
             INBOUND.submit(self, partial(self._regions.endpoint.drop, link))
             return
@@ -325,11 +328,12 @@ class Receiver:
 def _merge_writes(events: Sequence[EndpointEvent]) -> list[EndpointEvent]:
     """Combine consecutive write events into one wherever they cover adjacent tokens or layers.
 
-    They must have equal bytes per layer and token, so that the merged write has the right size only if each of them has.
+    Only writes with the same number of bytes per layer and token are merged. Otherwise one that is too long and one that is too
+    short could pass the receiver's size check together.
     """
     merged: list[EndpointEvent] = []
     for event in events:
-        # The first four fields of an event are its kind, link, window and epoch.
+        # Merge only writes from one sender to one grant. The first four fields of an event are its kind, link, window and epoch.
         is_same_writer = merged and event.kind == EventKind.ARRIVED and event[:4] == merged[-1][:4]
         if is_same_writer and (tag := _join_tags(merged[-1], event)):
             merged[-1] = EndpointEvent(

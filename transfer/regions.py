@@ -85,13 +85,18 @@ class Regions:
         return region
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int) -> int:
-        """Like :meth:`register_dma_bufs`, for one dma-buf that peers cannot write."""
+        """Register ``nbytes`` of GPU memory, at ``offset`` in the dma-buf ``fd``, for RDMA sends, and return its region ID.
+
+        Peers cannot write this memory.
+        """
         return self.register_dma_bufs([DmaBuf(fd, offset, nbytes, False)], [(0, nbytes, 0, 0)])
 
     def register_dma_bufs(self, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]) -> int:
-        """Register the device memory that ``pieces`` tile, in ascending order, and return its region ID.
+        """Register ranges of GPU memory as one contiguous region, and return its region ID.
 
-        The CPU cannot access it, so these regions can then be used only with RDMA. No extent may cross a piece.
+        Each of the ``pieces`` maps a range of the region to one of the dma-bufs in ``buffers``. They must cover the region in
+        ascending order, and no byte range of a transfer may span two of them. The CPU cannot access this memory, so this object
+        then supports only RDMA.
         """
         nbytes = sum(size for _, size, _, _ in pieces)
         with self._lock:
@@ -133,7 +138,7 @@ class Regions:
         return tuple(RegionInfo(info.size, info.kind, 0, info.readable) for info in infos)
 
     def descriptors(self, *, readable_only: bool) -> list[int]:
-        """Return the file descriptors to send to a same-host peer along with :meth:`told`. Do not close them."""
+        """Return the file descriptors of the registered regions, to send to a same-host peer. Do not close them."""
         with self._lock:
             regions = [self._regions[region] for region in sorted(self._regions)]
         return [r.fd for r in regions if r.info.has_descriptor and (r.info.readable or not readable_only)]

@@ -31,7 +31,8 @@ Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 
 # The number of cached copy patterns, one for each length of a partial block. A very fragmented one can take 300 KB.
 _PATTERN_CACHE_SIZE = 64
-_PIECE_CACHE_SIZE = 64  # The cache of token ranges has one entry per prefill chunk, at 24 bytes per block.
+# The number of token ranges whose split at block boundaries is cached. Each prefill chunk needs one, at 24 bytes per block.
+_PIECE_CACHE_SIZE = 64
 # The number of layer ranges whose offsets are cached. It exceeds a model's layer count, because layers are announced one by one.
 _STEP_CACHE_SIZE = 256
 
@@ -44,7 +45,7 @@ class Runs(NamedTuple):
 
 
 class Planes(NamedTuple):
-    """A compact list of byte ranges: ``runs`` is repeated once for each base offset in ``steps[side]``."""
+    """A compact list of byte ranges in several pools. In pool i, ``runs`` is repeated at each base offset in ``steps[i]``."""
 
     runs: Runs
     steps: tuple[Offsets, ...]
@@ -96,7 +97,10 @@ class Pools:
         return self.patterns(1 if self.are_layers_apart else len(layers), self.block_tokens)
 
     def place_blocks(self, layers: range, tables: Sequence[Blocks], first: int, end: int) -> Planes:
-        """Return the runs of the entries [first, end) of valid block tables. All pools must have the same block size."""
+        """Return the byte ranges of the whole blocks at indices [first, end) of each pool's block table.
+
+        The block IDs must already be validated, and all pools must have the same block size.
+        """
         pattern = self.find_block_pattern(layers)
         offsets = []
         for side, table, relative in zip(self.sides, tables, pattern.offsets, strict=True):
@@ -198,7 +202,7 @@ class Walk:
         return Runs(origins, pieces.lengths) if pieces.lengths is not None else _expand_pieces(origins, pieces)
 
     def _place_pattern(self, layers: int, first: int, end: int) -> Runs:
-        """Return the runs of tokens [first, end), which are whole blocks or part of one block in every pool."""
+        """Return the byte ranges of tokens [first, end), which are whole blocks or part of one block in every pool."""
         size = self._pools.block_tokens
         pattern = self._pools.patterns(layers, min(size, end - first))
         first_block, within = divmod(first, size)
@@ -215,7 +219,7 @@ class Walk:
 
 
 def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
-    """Concatenate lists of runs over ``sides`` pools, without coalescing."""
+    """Concatenate lists of byte ranges without merging adjacent ones. ``sides`` is the number of pools that each list covers."""
     if not parts:
         return Runs((np.empty(0, np.int64),) * sides, np.empty(0, np.int64))
     offsets = tuple(map(np.concatenate, zip(*[part.offsets for part in parts], strict=True)))
@@ -224,20 +228,23 @@ def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
 
 @dataclass(frozen=True, slots=True)
 class _Pattern:
-    """The equally long byte ranges of some tokens within one block. ``offsets[side]`` is relative to the first range."""
+    """The byte ranges of some tokens within one block, each of ``length`` bytes.
+
+    ``offsets[i]`` has their offsets in pool i, relative to the first range.
+    """
 
     offsets: tuple[Offsets, ...]
     length: int
 
 
 class _Pieces(NamedTuple):
-    """A token range split at block boundaries.
+    """A token range split into pieces at block boundaries.
 
     Attributes:
         starts: First token of each piece.
         tokens: Token count of each piece.
-        boxes: Run pattern for each distinct token count, in ascending order.
-        lengths: Byte length of each piece if all pieces are single runs, otherwise None.
+        boxes: Maps each distinct token count, in ascending order, to the relative byte ranges of such a piece.
+        lengths: Byte length of each piece if every piece is one contiguous byte range, otherwise None.
     """
 
     starts: Offsets
@@ -255,10 +262,7 @@ class _Side(NamedTuple):
     token_step: int
 
     def origins(self, table: Offsets, starts: Offsets) -> Offsets:
-        """Return the byte offset at which each token range begins, before any per-layer offset.
-
-        ``starts`` has their first tokens.
-        """
+        """Return the byte offset in this pool of each token in ``starts``, without the offset of its layer."""
         index = starts // self.block_tokens
         return table[index] * self.block_step + (starts - index * self.block_tokens) * self.token_step
 
@@ -304,7 +308,7 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
     pattern_ids = np.searchsorted(list(boxes), tokens)
     repeats = np.array(sizes)[pattern_ids]
     ends = np.cumsum(repeats)
-    # Index of each run in the concatenated pattern offsets.
+    # For each byte range of the result, compute the index of its relative offset in the concatenation of all patterns' offsets.
     index = np.arange(ends[-1]) + np.repeat((np.cumsum(sizes) - sizes)[pattern_ids] - ends + repeats, repeats)
     placed = []
     for side, origin in enumerate(origins):

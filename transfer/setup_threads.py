@@ -64,7 +64,7 @@ class _SetUpThreads:
         return job.future
 
     def _find_thread(self) -> bool:
-        """Have a free thread look at the queue, unless all are busy. Return False if there is no thread at all."""
+        """Wake an idle thread to run queued jobs, or start one if the limit allows. Return False if the pool has no thread."""
         if self._num_threads > len(self._running):
             self._changed.notify()
         elif self._num_threads < self._max_threads:
@@ -115,13 +115,17 @@ class _SetUpThreads:
 OUTBOUND = _SetUpThreads("kvferry-connect", 8)
 """The threads that connect to peers."""
 INBOUND = _SetUpThreads("kvferry-handshake", 4)
-"""The threads for incoming handshakes. They are a separate pool, because two sidecars may connect to each other at once."""
+"""The threads for incoming handshakes.
+
+They are a separate pool, because two sidecars that connect to each other at once could otherwise occupy all their threads with
+waiting for the other's response.
+"""
 SURVEYS = _SetUpThreads("kvferry-survey", 16)
 """The threads for testing RDMA routes, which takes seconds and must not delay connections."""
 
 
 class PeerExecutor(Executor):
-    """Submits work for one peer to :data:`OUTBOUND`."""
+    """An executor that runs connection set-up for one peer on the process's shared threads for outgoing connections."""
 
     def __init__(self, peer: Hashable, *, is_urgent: bool) -> None:
         self._peer = peer
