@@ -88,7 +88,7 @@ class StepMetadata(api.KVConnectorMetadata):
         num_requests: Number of unfinished requests in the engine.
         traces: The trace headers of the requests that arrived since the last step.
         may_block: Whether the rank should block instead of spinning for the next step.
-        sketches: The audits' tasks that start or are cancelled in the step.
+        sketches: The KV audit tasks that the ranks start or cancel in the step.
         number: The step's sequence number, with which a rank reports the step at which its weights changed.
     """
 
@@ -115,7 +115,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     """Transfers KV between vLLM instances through their kvferry sidecars."""
 
     restores_outputs = True
-    """Tells the API server's plug-in that this engine's scheduler takes the earlier output of a resumed stream."""
+    """Tells kvferry's API server plug-in that this connector can resume a request from another instance's output tokens."""
 
     def __init__(self, vllm_config: VllmConfig, role: Any, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -153,7 +153,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._overlaps: OverlapPlanner | None = None
         self._writes: StepWrites
         self._worker: WorkerSide
-        self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
+        # If vLLM snapshots its processes at start-up, this function starts the worker side once the snapshot is restored.
+        self._deferred_start: Callable[[], None] | None = None
         self._plan = EMPTY_PLAN  # On the worker side, this holds the transfers of the current step.
         self._has_work = False
         self._postponed = PostponedRequests()
@@ -200,18 +201,19 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             )
             self._resumed = ResumedRequests(vllm_config, groups, self._scheduler.weights, hands_off=sibling is None)
             self._first_tokens = FirstTokens(vllm_config, groups, self._scheduler.weights, self._resumed)
-            # Ranks report new weights only with a step, and a request in that step would lose its hand-off. After a weight
-            # update, new requests therefore wait for the ranks' reports.
+            # After a weight update, make new requests wait until the ranks have reported their new weights. Ranks report only
+            # with a step, and the hand-off of a request that was scheduled in that step would fail.
             watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)
             if self.is_on_gpu(vllm_config):
                 log.warning("the connector is untested on GPUs; run kvferry doctor --gpu, and then kvferry verify")
-            else:  # On CPUs, polling would take cores from the other engines on this host.
+            else:
+                # On CPUs, pause between empty steps, because polling for KV would take cores from the other engines on this host.
                 pause_between_steps(self._idle.take_pause)
             if transfer.kv_connector_module_path is None and parent is None:
-                # The load failure policy is overridden, because vLLM's default of "fail" cannot be told from an explicit choice.
-                # The scheduler reads the policy after it has created the connector.
+                # Recompute prompts whose KV fails to load. This overrides even an explicit "fail", which cannot be told from
+                # vLLM's default. It takes effect because the scheduler reads the policy after it has created the connector.
                 transfer.kv_load_failure_policy = "recompute"
                 log.info("prompts whose hand-off fails will be recomputed")
             elif (parent or transfer).kv_load_failure_policy != "recompute":
@@ -224,7 +226,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Make vLLM defer freeing a running step's blocks, also on a prefill instance, so that store reads can overlap it."""
+        """Whether vLLM must defer freeing blocks until the step that uses them has ended.
+
+        A load can then write its blocks while that step runs. Prefill instances use this too, for their reads from the KV store.
+        """
         may_overlap = self._is_staged and not (self._has_siblings or self._store_obstacle)
         return may_overlap or bool(self._vllm_config.kv_transfer_config.is_kv_consumer)
 
@@ -261,7 +266,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @classmethod
     def supports_checkpoint(cls, vllm_config: VllmConfig) -> bool:
-        """Allow a snapshot only before the engine has served. Its ranks then use no sidecar, socket or NIC until the restore."""
+        """Allow a process snapshot only if vLLM takes it at start-up, before the engine serves requests.
+
+        The ranks then open no sidecar connection, socket or NIC until the snapshot is restored.
+        """
         return bool(getattr(vllm_config.model_config, "checkpoint_prepare_on_startup", False))
 
     def checkpoint_prepare(self) -> None:
@@ -316,7 +324,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         )
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping until responses are stored and the ranks have released all held blocks."""
+        """Keep an idle engine stepping while store operations or audits are pending, or transfers keep blocks allocated."""
         return self._scheduler.store.is_busy or self._audits.is_busy or (self._staging is not None and self._staging.has_holds)
 
     def on_new_request(self, request: Request) -> None:
@@ -399,7 +407,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             if report.tokens and self._scheduler.splits is not None:
                 self._scheduler.splits.told(report.tokens)
             if self._staging is not None:
-                # The blocks of failed loads can still be held back here, because vLLM frees them only after this call.
+                # Take references on the blocks of failed loads that a peer may still write. vLLM frees them only after this call.
                 self._staging.hold_loads(report.held)
                 self._staging.release(report.released)
             if report.sidecars:
@@ -416,7 +424,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return [to_kv_event(change, self._block_tokens, self._kind) for change in changes] if changes else []
 
     def reset_cache(self) -> bool:
-        """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
+        """Make the ranks check whether their weights have changed.
+
+        The KV store is not cleared, because its block keys include the identity of the weights that computed them.
+        """
         self._scheduler.weights.request_check()
         return True
 
@@ -477,13 +488,16 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def get_handshake_metadata(self) -> RankHandshake | None:
         """Return the rank's sidecar status and weight identity, or None if they must be sent with the first step instead."""
-        # vLLM requests the handshake again after it restores a process snapshot.
+        # Send no handshake before a process snapshot. vLLM requests it again after the restore, when the rank has started.
         if not self._has_handshake or self._deferred_start is not None:
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
     def handle_preemptions(self, kv_connector_metadata: StepMetadata) -> None:
-        """Pass first tokens to the model runner. This is the only hook that runs before the runner adds a step's new requests."""
+        """Pass the first tokens that prefill instances have sampled to the model runner.
+
+        This is unrelated to preemption, but no other hook runs before the runner adds a step's new requests.
+        """
         self._worker.first_tokens.prepare_batch(kv_connector_metadata.first_tokens)
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
@@ -505,7 +519,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             return
         worker.begin(self._plan, is_idle=connector_metadata.is_idle)
         worker.first_tokens.begin_step(connector_metadata.first_tokens, worker.agent.list_token_senders())
-        # Not every model runner calls wait_for_save in an empty step.
+        # Start an empty step's store writes now, because not every model runner calls wait_for_save in such a step.
         if connector_metadata.is_idle and self._plan.stored.writes:
             worker.end(self._plan)
             self._plan = EMPTY_PLAN
@@ -541,7 +555,11 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return results
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """Return the incomplete blocks of a split prefill. Other load failures are reported per request."""
+        """Return the blocks that this step has read although they failed to arrive.
+
+        That happens only in a split prefill, where the step computes the end of a prompt while its prefix arrives. Other load
+        failures are reported per request.
+        """
         return set(self._worker.agent.take_lost())
 
     def get_kv_connector_stats(self) -> Stats | None:
@@ -549,7 +567,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         stats = self._stats
         self._stats = None
         if hasattr(self, "_scheduler"):
-            self._scheduler.meter.end_step(time.monotonic())  # vLLM calls this once with the output of each step.
+            # The step's timing ends here, because vLLM calls this method once with the output of each step.
+            self._scheduler.meter.end_step(time.monotonic())
             if counts := self._scheduler.meter.take_counts() | self._first_tokens.take_counts():
                 stats = Stats(counts).aggregate(stats or Stats({}))
             if count := self._scheduler.take_num_unidentified():

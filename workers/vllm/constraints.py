@@ -21,14 +21,15 @@ from kvferry.workers.vllm.topology import read_topology
 
 
 def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> bool:
-    """Return whether even a cache in host memory must stay where it is, instead of moving into the sidecar's arena.
+    """Return whether a KV cache in host memory must be sent through staging buffers, like a GPU's cache.
 
-    vLLM maps the extensible cache itself. Packed hand-offs need staging slots, which a model with several groups must have in
-    case its peer has pipeline parallelism. A direct path registers the cache where it is.
+    Otherwise the cache moves into the sidecar's shared memory. It cannot move if vLLM maps it itself (the extensible cache), or
+    if ``device_path`` registers it in place. Resharding KV between unlike ranks needs staging buffers too. A model with several
+    KV cache groups always gets them, in case its peer has pipeline parallelism.
     """
     topology = read_topology(engine)
-    # With several steps in flight, vLLM may reuse blocks that are still being sent, unless the engine also consumes KV. Staged
-    # copies are ordered behind earlier steps, and the scheduler holds the blocks that they read.
+    # With several steps in flight, a pure KV producer needs staging, because vLLM may reuse blocks that are still being sent.
+    # Staged copies are safe: they run after earlier steps, and the scheduler keeps the blocks that they read allocated.
     frees_early = (
         engine.scheduler_config.async_scheduling or topology.pp_size > 1
     ) and not engine.kv_transfer_config.is_kv_consumer

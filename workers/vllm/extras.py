@@ -1,4 +1,4 @@
-"""Loads the features in ``kvferry._released.vllm`` when a setting or a request first needs them."""
+"""Imports the legacy features in ``kvferry._released.vllm`` only when a setting or a request first needs them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ["choose_shards", "localize_listener", "start_split_points", "start_sp
 
 
 def choose_shards(rank: int, num_ranks: int, settings: Settings) -> Shards:
-    """Return the head shards in which a tensor-parallel rank hands off its KV.
+    """Return how a tensor-parallel rank divides its KV heads for hand-offs. Without ``max_tp_size``, they are one shard.
 
-    Raises ConfigError if ``max_tp_size`` does not fit.
+    Raises ConfigError if the ``max_tp_size`` setting is incompatible with the engine's tensor-parallel size.
     """
     if not settings.most_ranks:
         return Shards(rank, num_ranks)

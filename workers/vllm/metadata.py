@@ -28,8 +28,9 @@ _EMPTY_STATE = blake2b(digest_size=_DIGEST_BYTES)
 def digest_of(tokens: Sequence[int] | None, namespace: str = "") -> bytes:
     """Hash a prompt's token IDs; pass None for a prompt of embeddings.
 
-    Two engines can tokenize one request differently, for example if the chat template includes the date.
-    The result does not depend on ``namespace``, which keeps the hashing time from revealing another tenant's recent prompts.
+    The prefill and decode instances compare this hash, because they can tokenize one request differently, for example if the chat
+    template includes the date. ``namespace`` does not affect the result. It gives each tenant separate entries in the cache of
+    hashed prefixes, so that the hashing time cannot reveal another tenant's recent prompts.
     """
     packed = array("I", tokens or ()).tobytes()
     end = len(packed) - len(packed) % _CHUNK_BYTES
@@ -54,7 +55,8 @@ def _extend_state(state: blake2b, packed: bytes) -> blake2b:
 class SidecarStatus:
     """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot.
 
-    ``sharding`` is set if its hand-offs must be packed, and ``store`` while it is attached to its store pool.
+    ``sharding`` says how the engine divides KV among its ranks, and is set only if hand-offs must reshard it slice by slice.
+    ``store`` says how to reach the rank's KV store pool, and is set only while the rank is attached to that pool.
     """
 
     address: str
@@ -69,12 +71,13 @@ class Prompt:
 
     Attributes:
         name: The transfer ID by which it is requested.
-        blocks: Its blocks in token order, for each KV cache group. Before its last step, there is only ``num_blocks``.
+        blocks: Its block IDs in token order, for each KV cache group. This is empty before the prefill's last step, when only the
+            counts in ``num_blocks`` are known.
         digest: Identifies its tokens and other inputs.
-        tokens: The split point under split prefill, otherwise 0.
-        has_all_tokens: Whether ``blocks`` is one list that starts at token 0, as unequal block sizes require.
+        tokens: The number of tokens that this engine computes if the decode instance computes the rest, and otherwise 0.
+        has_all_tokens: Whether ``blocks`` is one list that starts at token 0. Only then can a peer have another block size.
         num_tokens: Its length, for hand-off reports.
-        ends: The position in each group's block table behind the last of ``blocks``.
+        ends: For each group, the index in its block table just after the last of ``blocks``.
         has_checksums: Whether vLLM computes checksums of its KV.
     """
 
@@ -101,9 +104,11 @@ class Chunk:
     """Blocks of a prompt that are complete after this step.
 
     Attributes:
-        offer_hold: In the prompt's last step, the ID of the hold that keeps vLLM from reusing any offered block.
-        first: The position of the first block among those of all groups. By default they are the last.
-        end_token: If set, it completes this many leading tokens in all groups with full attention.
+        offer_hold: In the prefill's last step, the ID of the scheduler's extra references on all blocks to hand off. Each rank
+            reports this ID when its hand-off has ended.
+        first: The index of the chunk's first block in the prompt's blocks, with all KV cache groups concatenated. None means that
+            the chunk is at the end of that list.
+        end_token: If not 0, the number of leading tokens whose full-attention KV is complete once this chunk is.
     """
 
     request: RequestId
@@ -123,7 +128,10 @@ class Writer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """Cached blocks with which a prefill starts. The decode instance may have them too, so they are read only on request."""
+    """Cached blocks with which a prefill starts.
+
+    They are copied from the device only if the decode instance requests them, because it may have them cached too.
+    """
 
     chunk: Chunk
     writer: Writer
@@ -134,14 +142,14 @@ class Load:
     """KV to receive from a prefill instance.
 
     Attributes:
-        blocks: The destination blocks, in the order that ``cache/groups.py`` defines.
+        blocks: The destination blocks: first the already cached blocks of all KV cache groups, and then the missing ones.
         cached_tokens: Number of leading tokens that are already present.
         digest: Identifies the prompt's tokens and other inputs.
-        in_step: Whether this step computes the suffix while the KV arrives.
+        in_step: Whether this step computes the end of the prompt while the KV of its prefix arrives.
         num_missing: Number of blocks to receive for each KV cache group.
-        ends: The position in each group's block table behind the last of them.
-        overlaps_step: Whether the last step that computes, and all later ones, leave its blocks alone.
-        needs_checksums: Whether vLLM verifies it, and does not have the source's checksums yet.
+        ends: For each group, the index in its block table just after the last block to receive.
+        overlaps_step: Whether the load may start while the previous step still runs, because no queued kernel uses its blocks.
+        needs_checksums: Whether the rank must also fetch the prefill instance's checksums, with which vLLM verifies the KV.
         block_tokens: The block size of each group with full attention, and 0 for the others.
     """
 
@@ -161,7 +169,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class LoadHold:
-    """The destination ``blocks`` of a failed direct load, which a write of one rank may still reach."""
+    """Asks the scheduler to keep the ``blocks`` of a failed GPU-to-GPU load allocated, as a late write may still reach them."""
 
     request: RequestId
     rank: int
@@ -170,7 +178,7 @@ class LoadHold:
 
 @dataclass(frozen=True, slots=True)
 class SplitQuery:
-    """A query that asks the prefill instance ``source`` how many tokens of a split prefill it computes."""
+    """Asks the prefill instance ``source`` how many tokens of a prompt it computes. The decode instance computes the rest."""
 
     request: RequestId
     source: Source
@@ -182,18 +190,19 @@ class StepPlan:
 
     Attributes:
         prompts: The prompts that this step completes.
-        unwanted: Requests that were offered earlier but then aborted.
+        unwanted: Finished prefills whose KV no decode instance will request, for example because they were aborted.
         declined: Remote prompts whose KV this engine will not request.
         stored: Operations on the KV store.
-        asked: Split points to query.
-        chunks: Blocks to make readable after the step.
+        asked: Queries that ask prefill instances how many tokens of a prompt they compute.
+        chunks: Blocks that decode instances may read after the step.
         abandoned: Prefills that were aborted or preempted.
-        hold: The hold on the device blocks that the step's downloads read, or 0.
-        renewed: Remote prompts whose requests are still queued here.
+        hold: The ID of the scheduler's extra references on the blocks that this step copies to host memory, or 0. Each rank
+            reports this ID when its copies have ended.
+        renewed: Remote prompts whose KV the prefill instance must keep longer, because their requests are still queued here.
         started: The prompts that this step starts but does not complete.
-        failed: Loads that one rank has failed with a hold, and that the others must abort.
+        failed: Requests whose GPU-to-GPU load has failed on one rank, so that the other ranks must abort theirs.
         checksums: vLLM's checksums of the prompts that have finished since the last step.
-        prefixes: What the prompts that start in this step have found in vLLM's cache or loaded.
+        prefixes: The blocks that the prefills which start in this step already have, from vLLM's prefix cache or from a load.
     """
 
     prompts: tuple[Prompt, ...] = ()

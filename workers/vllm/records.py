@@ -21,13 +21,15 @@ class Prefill:
 
     Attributes:
         name: The transfer ID.
-        is_first: False for the later samples of a prompt. Their responses name the first sample's offer, and they make none.
+        is_first: False for the further samples of a request with ``n`` above 1. They hand off no KV, and their responses refer to
+            the first sample's hand-off.
         is_cut: Whether the decode instance computes the prompt's suffix.
-        attempt: The request's number of preemptions when it was last offered.
-        blocks: The offered blocks of each KV cache group, once that attempt has reached its last step.
+        attempt: The request's number of preemptions when its KV was last offered to decode instances. If the request's count has
+            grown since, the KV must be offered again.
+        blocks: The blocks to hand off in each KV cache group, once the prefill has reached its last step.
         held: Offered blocks that vLLM has freed, on which the connector keeps a reference until the hand-off ends.
         num_outputs: The number of tokens at the end of the prompt that are the earlier output of a resumed stream.
-        uncomputed: Tokens that were cut from the end of the prompt, but are part of its digest.
+        uncomputed: Tokens that were cut from the end of the prompt, but still enter the prompt hash that both instances compare.
     """
 
     name: RequestId
@@ -46,17 +48,18 @@ class Record:
 
     Attributes:
         source: The prefill instance that has its KV, until that is requested or declined.
-        first_sample: The sample that receives the prompt's KV instead of this one.
-        is_admitted: False while it waits for a check of the weights.
+        first_sample: With ``n`` above 1, the sample that loads the prompt's KV, which this one then finds in the prefix cache.
+        is_admitted: False while the request waits for the ranks to check whether their weights have changed.
         is_stale: Whether it has held KV from before a weight update.
-        has_failed_load: Whether a load has failed and the request has not yielded its place since.
-        is_counted: Whether the sources of its prompt have been counted, here or by its prefill instance.
-        num_cached: The number of tokens that vLLM had when it was last offered a load.
-        loads_in_step: Whether that load overlaps with the step that computes the suffix.
+        has_failed_load: Whether its load has failed, so that it must be postponed once in favor of requests that hold blocks.
+        is_counted: Whether its prompt is already in the metric of prompt tokens by source, here or on its prefill instance.
+        num_cached: The number of its tokens in vLLM's prefix cache when the connector last reported its external tokens.
+        loads_in_step: Whether its external KV arrives during the step that computes the rest of its prompt.
         num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
         num_restored: The number of output tokens with which it arrived, because it resumes a stream.
         token_digest: A number of leading prompt tokens and their digest, as last computed.
-        num_final: The number of tokens to keep of a running load, if the draft KV of its last ones is provisional.
+        num_final: The number of tokens to keep once its running load ends, or None for all. The others are recomputed, because
+            the draft model's KV for them was based on guessed tokens.
     """
 
     id: RequestId
@@ -90,7 +93,10 @@ class Record:
         return bool(self.request.num_computed_tokens and self.request.num_output_tokens > self.num_earlier_outputs)
 
     def hash_tokens(self, num_tokens: int) -> bytes:
-        """Return the digest of the request's first ``num_tokens`` tokens. It is cached, and stays valid if the prompt is cut."""
+        """Return the digest of the request's first ``num_tokens`` tokens, which the prefill and decode instances compare.
+
+        The result is cached, and stays valid if the prompt is later truncated.
+        """
         if self.token_digest is not None and self.token_digest[0] == num_tokens:
             return self.token_digest[1]
         namespace = self.request.cache_salt or ""

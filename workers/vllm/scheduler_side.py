@@ -70,11 +70,11 @@ class SchedulerSide:
 
     Args:
         engine: This engine's ID.
-        parts: The head shards of rank 0.
+        parts: How rank 0 divides its KV heads for hand-offs. There is one shard unless ``max_tp_size`` is set.
         step_tokens: Maximum number of tokens per step.
         has_store: Whether a separate store daemon is configured. A sidecar's own store is reported by the ranks.
         has_events: Whether KV events are enabled.
-        can_wait: Whether a step can wait for individual layers, as split prefill requires.
+        can_wait: Whether a step can wait for KV layer by layer, to compute a prompt's end while its prefix still arrives.
         hands_off: False if ``kv_transfer_params`` belong to another connector.
         lease_seconds: How long prefill instances keep KV unless its lease is renewed.
         can_resume: Whether the model can continue a prompt from the KV of its beginning.
@@ -101,7 +101,9 @@ class SchedulerSide:
     ) -> None:
         self.weights = EngineWeights()
         self.meter = PromptMeter()
-        self.splits: SplitPoints | None = None  # This state of split prefill is created by the first request that has may_share.
+        # Tracks where prompts are divided between the prefill and decode instances (split prefill). It is created for the first
+        # request whose kv_transfer_params allow that with may_share.
+        self.splits: SplitPoints | None = None
         self.store: StoreScheduler
         self._pool: BlockPool
         self._engine = engine
@@ -119,7 +121,8 @@ class SchedulerSide:
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
         self._sidecars: dict[int, SidecarStatus] = {}  # This has each rank's latest report about its sidecar.
         self._num_unidentified = 0
-        # The blocks that depend on KV that the last split prefill was still receiving. They are evicted if that transfer fails.
+        # The blocks of the latest request that computed the end of its prompt while the prefix was still arriving. They are
+        # evicted from the prefix cache if that transfer fails.
         self._unverified: tuple[BlockId, ...] = ()
 
         self._unfinished: dict[RequestId, Record] = {}
@@ -127,10 +130,13 @@ class SchedulerSide:
         self._requests = RequestView(self._unfinished)
         # These unfinished requests will be handed off. Each is listed with its transfer ID.
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
-        self._recomputing: set[Record] = set()  # These requests wait for blocks after a failed load.
+        # These requests wait for blocks to recompute their prompts after a failed load. New requests wait behind them.
+        self._recomputing: set[Record] = set()
         # These requests are loading or have loaded KV. Each maps to the number of new blocks that its first step needs.
         self._parked: dict[Record, int] = {}
-        self._needing_states: set[Record] = set()  # These new requests will not get a recurrent state from a hand-off.
+        # The waiting requests that will get no recurrent state from a hand-off. While there are any, vLLM may report only prefix
+        # cache hits that include the state.
+        self._needing_states: set[Record] = set()
         self._renewals = Renewals(lease_seconds)
 
         # These lists collect the transfers of the next step's plan.
@@ -156,8 +162,8 @@ class SchedulerSide:
     def may_skip_states(self) -> bool:
         """Whether the next request that vLLM looks up may start from cached attention blocks that lack their recurrent state.
 
-        A hand-off always brings the state. vLLM asks without naming the request, and any other request could lose a hit in the
-        store that way.
+        That is safe for a request with a hand-off, which always brings the state, but any other request could lose a hit in the
+        KV store. vLLM does not say which request it asks about, so this is true only while all new requests have hand-offs.
         """
         return self._groups.lags_only_in_states and not self._needing_states
 
@@ -177,15 +183,22 @@ class SchedulerSide:
         reserve_for_loads(lambda: max(self._parked.values(), default=0))
 
     def add_request(self, request: Request, num_outputs: int = 0) -> None:
-        """Register a new request. A prefill's prompt ends with ``num_outputs`` tokens that a resumed stream has generated."""
+        """Register a new request.
+
+        ``num_outputs`` is set for a prefill request that continues another instance's response, and counts the output tokens at
+        the end of its prompt.
+        """
         record = Record(
             RequestId(request.request_id), request, source=self._read_source(request), num_restored=request.num_output_tokens
         )
-        # Also recognize a decode request by remote_engine_id, because another connector clears do_remote_prefill once it has the
-        # KV.
+        # Leave decode requests out of the prompt metrics, because their prefill instance has counted them. remote_engine_id is
+        # checked too, because another connector clears do_remote_prefill once it has the KV.
         record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
-        first_id = RequestId(get_first_sample_id(request))  # With data parallelism, the first sample may be on another engine.
-        # This sample of a moving request has its own hand-off, but waits for another sample to cache the prompt.
+        # With ``n`` above 1, samples share the first sample's hand-off. With data parallelism, that sample may be on another
+        # engine, and is then not found here.
+        first_id = RequestId(get_first_sample_id(request))
+        # A request with several samples has moved here. This sample has its own hand-off, but first waits for another sample to
+        # put their shared prompt into the prefix cache.
         if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:
             awaited = RequestId(get_sample_id(request, index))
             record.first_sample = awaited if awaited in self._unfinished else None
@@ -196,7 +209,8 @@ class SchedulerSide:
             record.first_sample = first_id
         if record.source is not None:
             self._renewals.add(record.id, record.source, time.monotonic())
-            # Under concurrent dispatch, a router may have copied the checksums from another prompt's response.
+            # Drop the KV checksums of a decode request that was sent before its prefill finished, because the router may have
+            # copied them from another prompt's response.
             if record.source.early:
                 drop_checksums(request)
         self._plan_prefill(record, self._unfinished.get(first_id) or self._kept.get(first_id), num_outputs)
@@ -227,10 +241,11 @@ class SchedulerSide:
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
-            # Turn split prefill off if the engine has a KV store, because the prompt's second part would not be stored.
+            # With a KV store, always prefill whole prompts, because a suffix that the decode instance computes would not be
+            # stored.
             self._may_share = False
-        # Pending responses get the new addresses. vLLM finishes a step's requests before it delivers that step's reports, but
-        # sends the responses afterwards.
+        # Write the sidecars' new addresses into the prefill responses that have not been sent. vLLM builds a step's responses
+        # before it delivers the ranks' reports, but sends them afterwards.
         for response in self._responses:
             self._fill_params(response)
 
@@ -257,11 +272,12 @@ class SchedulerSide:
             record.num_cached = computed
             record.loads_in_step = False
             stored = self.store.count_stored(request, computed)
-            # A request that may not reuse KV is still looked up, so that its missing blocks get stored.
+            # Report no hit for a request that may not reuse KV. Its store lookup still runs, so that its missing blocks get
+            # stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # The prefill instance does not compute the last tokens. For a moved request those are output tokens, so less of the
-        # prompt is missing.
+        # Count the prompt tokens that the prefill instance leaves out. For some models it skips the last few tokens. If the
+        # request has moved here, its output tokens come last, so fewer prompt tokens are skipped.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
@@ -274,14 +290,16 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # If the tokens fit in a partial block, vLLM may have them all cached. It would then load nothing, and so get no recurrent
-        # state.
+        # If the missing tokens fit in a partial block, vLLM may have their attention KV cached. It would then load nothing and
+        # lack the recurrent state. Postpone the request, so that vLLM repeats its lookup with the state required.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
-        # Waiting inside a step blocks all other requests, and could deadlock two engines that prefill for each other.
+        # A step may wait for arriving KV only if this is the engine's only request. The wait would block all others, and could
+        # deadlock two engines that prefill for each other.
         is_alone = len(self._unfinished) == 1 and self._may_share
-        # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
+        # The prefix can arrive during the step only if it ends on a block boundary. Transfers write whole blocks, and would
+        # otherwise overwrite KV that the step computes.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
         record.num_cached = computed
         record.loads_in_step = in_step
@@ -297,14 +315,16 @@ class SchedulerSide:
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens
             self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
-            # The hand-off may bring a first token, which can start a new block in each group.
+            # Reserve one more block per KV cache group, because the first token that comes with the hand-off can start a new
+            # block.
             if self._groups.transfers_last_token:
                 self._parked[record] += len(self._groups.members)
-        # The source is used only once. After a preemption, the prompt is recomputed locally.
+        # The prefill instance's KV is requested only once. After a preemption, the prompt is recomputed locally.
         source = record.source
         record.source = None
         if source is None:
-            self.store.follow_prompt(request)  # A later child of a MultiConnector may have shortened the prompt since the lookup.
+            # Repeat the store lookup if a later connector of a MultiConnector has shortened the prompt since.
+            self.store.follow_prompt(request)
             if not record.is_counted:
                 stored = self.store.split_by_tier(record.id, tokens) if tokens else ()
                 record.is_counted = True
@@ -321,7 +341,9 @@ class SchedulerSide:
             return
         start = record.num_cached
         in_step = record.loads_in_step
-        end = start + tokens  # If vLLM takes fewer tokens than were offered, the digests differ and the prompt is recomputed.
+        # If vLLM loads fewer tokens than the connector reported, the hash of those tokens will not match the prefill instance's.
+        # The hand-off is then refused, and the prompt is recomputed.
+        end = start + tokens
         length = request.num_prompt_tokens + source.num_outputs
         transferred = length if end == self._groups.tokens(length) else end
         num_missing = self._groups.count_missing(transferred, start)
@@ -357,7 +379,7 @@ class SchedulerSide:
         return self.store.split_by_tier(name, num_tokens) if self.store.was_asked(name) else (0, 0, num_tokens, 0)
 
     def stop_renewing(self, requests: Iterable[str]) -> None:
-        """Stop renewing the leases of requests that no longer wait for remote KV."""
+        """Stop asking prefill instances to keep the KV of these requests, whose loads have ended."""
         for req_id in map(RequestId, requests):
             self._renewals.discard(req_id)
 
@@ -372,17 +394,21 @@ class SchedulerSide:
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Schedule requests whose loads failed after those that hold blocks, and before all others.
 
-        By default, vLLM would schedule them first. With sliding windows, recomputing can need more blocks than receiving, so they
-        could deadlock with waiting requests that hold the rest. They therefore yield their place once. But vLLM keeps blocks
-        reserved for them, so a new load that overtook them could wait for those blocks at the head of the queue forever.
+        By default, vLLM would schedule a failed request first. With sliding windows, recomputing a prompt can need more blocks
+        than loading it, so it could deadlock with the waiting requests that hold the remaining blocks. It is therefore postponed
+        once. New loads must not overtake it, because they could wait forever at the head of the queue for the blocks that vLLM
+        reserves for it.
         """
         for req_id in map(RequestId, requests):
-            if (record := self._unfinished.get(req_id)) is not None:  # The request may have been aborted.
+            if (record := self._unfinished.get(req_id)) is not None:  # Skip a request that was aborted while its KV was loading.
                 record.has_failed_load = True
                 self._recomputing.add(record)
 
     def evict_failed_split(self) -> None:
-        """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
+        """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache.
+
+        In a split prefill, the decode instance computes the end of a prompt while the KV of its prefix is still arriving.
+        """
         self._pool.evict_blocks(set(self._unverified))
 
     def build_plan(self, step: Step) -> StepPlan:
@@ -417,9 +443,10 @@ class SchedulerSide:
         self._renewals.discard(record.id)
         if self.splits is not None:
             self.splits.ended(record.id)
-        if record.source is not None:  # The request was aborted before allocation.
+        if record.source is not None:
+            # The request was aborted before its load was planned, so tell the prefill instance to free its KV.
             self._declined.append(record.source)
-        # An aborted request's response is stored too, because the API server ends a response at a stop string with an abort.
+        # Store the output's KV for aborted requests too, because the API server aborts a request when it finds a stop string.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
         prefill = record.prefill
@@ -456,11 +483,14 @@ class SchedulerSide:
     def _awaits_first_sample(self, record: Record) -> bool:
         """Return whether a sample must wait until its request's first sample has put the prompt into vLLM's prefix cache."""
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
-        # An output token alone is no proof, because a hand-off can bring one before the step in which vLLM caches the prompt.
+        # Also wait while the first sample is still loading. A hand-off can give it an output token before the step in which vLLM
+        # adds its prompt to the prefix cache.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
-        """Cut the prompt of a prefill's later sample to one token, if the first sample has finished. Return whether it was cut.
+        """Cut the prompt of a prefill request's extra sample (``n`` above 1) to one token, and return whether it was cut.
+
+        That happens if the first sample has finished and the extra one would recompute more than a block.
 
         The sample's output is discarded anyway. Computing the prompt again could deadlock: it might not fit beside the first
         sample's blocks, which no decode instance requests before all samples have ended.
@@ -478,17 +508,18 @@ class SchedulerSide:
         """Prepare a new request's hand-off, if a decode instance will request its KV. A prompt is offered only once."""
         request = record.request
         num_held_back = self._groups.num_held_back
-        # Offer no KV under HiSparse, where it reaches its transferable blocks only some time after it has been computed.
+        # Hand off no KV with vLLM's HiSparse offloading, which moves KV into the transferable blocks only some time after
+        # computing it.
         can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
         name = get_transfer_id(request.kv_transfer_params, record.id) if can_offer else None
-        # Hand off only requests for a single token. One that keeps decoding could be preempted, and its blocks reused while a
-        # peer reads them.
+        # Hand off only requests with max_tokens=1. One that keeps decoding could be preempted, and its blocks reused while a peer
+        # reads them.
         if name is None or request.max_tokens != 1 or not can_hold_back(request, num_held_back):
             return
         if first_sample is not None and first_sample.prefill is not None:
             record.prefill = Prefill(first_sample.prefill.name, is_first=False)
-            # Skip the KV checksums of a later sample, because its response refers to the first sample's KV, which they would not
-            # match.
+            # With ``n`` above 1, only the first sample's KV is handed off. Skip the other samples' checksums, which would not
+            # match it.
             if self._has_checksums:
                 skip_checksums(request)
         else:
@@ -513,7 +544,10 @@ class SchedulerSide:
         truncate_prompt(request, num_tokens)
 
     def _offer_prompts(self, step: Step) -> tuple[tuple[Prompt, ...], tuple[Prompt, ...]]:
-        """Return the prompts that a step completes, and those that it only starts. A preempted one is offered again."""
+        """Return the prompts to hand off whose prefill this step completes, and those whose prefill it only starts.
+
+        A prompt that was preempted is listed again when it restarts.
+        """
         completed = []
         started = []
         for req_id, count in step.num_scheduled_tokens.items():
@@ -533,7 +567,7 @@ class SchedulerSide:
         return tuple(completed), tuple(started)
 
     def _describe(self, record: Record, prefill: Prefill, tables: tuple[list[int], ...] | None) -> Prompt:
-        """Return the prompt that a prefill offers. Its block ``tables`` are known in its last step."""
+        """Describe a prefill's hand-off for the ranks. ``tables`` has its block IDs in its last step, and is None before."""
         request = record.request
         groups = self._groups
         length = record.request.num_prompt_tokens
@@ -572,26 +606,31 @@ class SchedulerSide:
             self._num_unidentified += 1
         elif not (record.request.kv_transfer_params or {}).get("do_remote_prefill"):
             self.store.add_request(record.request, weights)
-            if record.prefill is not None:  # The offer's digest is computed while the sidecar serves the lookup.
+            # Hash the prompt for its hand-off now and cache the result, so that the hashing overlaps with the store lookup.
+            if record.prefill is not None:
                 record.hash_tokens(record.request.num_prompt_tokens + len(record.prefill.uncomputed))
 
     def _get_weight_salt(self, record: Record) -> str | None:
         return None if record.is_stale else self.weights.identity.salt
 
     def _compute_digest(self, record: Record, num_tokens: int) -> bytes:
-        """Return the hand-off digest for a request's first ``num_tokens``. The worker adds the adapter."""
+        """Return the digest of a request's first ``num_tokens`` tokens, its media and the engine's weights.
+
+        A hand-off is refused unless both instances have the same digest. Each rank later adds the identity of the LoRA adapter.
+        """
         digest = record.hash_tokens(num_tokens)
         digest = with_field(digest, Field.WEIGHTS, self._get_weight_salt(record))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
-        """Check the weights whenever vLLM resets its prefix cache.
+        """Reset vLLM's prefix cache, and have the ranks check whether their weights have changed.
 
-        Operators do that around a weight update, including one that the workers could not observe.
+        Operators reset the cache around a weight update, so this catches updates that bypass the workers' hooks.
         """
         self.weights.request_check()
         self.store.release_blocks()
-        if is_cleared := reset():  # vLLM publishes AllBlocksCleared, which subscribers apply to the store's blocks too.
+        # The store's blocks must be announced again, because subscribers drop them too on vLLM's AllBlocksCleared event.
+        if is_cleared := reset():
             self.store.forget_events()
         return is_cleared
 
@@ -607,7 +646,10 @@ class SchedulerSide:
                 rehash_blocks(record.request)
 
     def _keep(self, record: Record, prefill: Prefill, blocks: tuple[list[int], ...]) -> None:
-        """Keep a finished prefill, with references on the offered blocks that vLLM has freed because they left the window."""
+        """Track a finished prefill until its hand-off ends.
+
+        vLLM has freed the blocks that left a sliding window, so this takes references on those that the hand-off still needs.
+        """
         self._kept[record.id] = record
         if any(self._groups.windows):
             left = set(chain.from_iterable(blocks))
@@ -615,7 +657,7 @@ class SchedulerSide:
             self._pool.touch(prefill.held)
 
     def _read_source(self, request: Request) -> Source | None:
-        """Return the source of a new request's KV, or None if it has none or the source is unusable."""
+        """Return the prefill instance that a new request's ``kv_transfer_params`` name, or None if there is no usable one."""
         try:
             source = source_of(request.kv_transfer_params) if self._hands_off else None
         except InvalidRequestError as error:
@@ -632,7 +674,7 @@ class SchedulerSide:
         return None
 
     def _split_prompt(self, record: Record, computed: int) -> None:
-        """Truncate a prefill request at its split point, if split prefill applies."""
+        """Truncate a prefill request's prompt if the decode instance is to compute its end (split prefill)."""
         request = record.request
         prefill = record.prefill
         if prefill is None or not (prefill.is_first and request.kv_transfer_params.pop("may_share", False)):

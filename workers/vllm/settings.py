@@ -50,15 +50,18 @@ class Settings:
     """The connector's settings.
 
     Attributes:
-        socket_dir: The sidecar's socket directory. None disables hand-offs, or with ``sidecar`` selects a temporary directory.
+        socket_dir: The sidecar's socket directory. If it is None, a sidecar that the engine starts uses a temporary directory,
+            and without such a sidecar hand-offs are disabled.
         listen: If set, the HOST:PORT at which the engine itself, instead of its sidecar, serves hand-off requests.
         attach_seconds: How long the engine waits for its sidecar before it starts without one.
         load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
         keep_seconds: How long a prefill instance holds KV that has not been requested.
         store_dir: The socket directory of a separate store daemon. With None, the sidecar's store is used if it has one.
-        most_ranks: The largest tensor-parallel size among engines that exchange KV, if some run version 0.1.
+        most_ranks: The ``max_tp_size`` setting: the largest tensor-parallel size among the engines that exchange KV. It is needed
+            only if some of them run kvferry 0.1.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
-        mtls_dir: A sidecar certificate for ``listen`` and for calls that bypass the sidecar; None leaves them in plaintext.
+        mtls_dir: The directory of the mTLS certificate for ``listen`` and for calls that bypass the sidecar. It must be a
+            sidecar's certificate. With None, those connections are not encrypted.
         staging_bytes: The maximum size of each rank's pinned staging pool, if the KV cache is on a device.
         gpudirect: Whether the sidecar's RDMA NIC should read KV directly from the device.
         reshard: Whether to hand KV off in a format that is the same for all parallel sizes.
@@ -148,7 +151,7 @@ def parse_weight_version(value: object) -> str:
 
 def _parse_sidecar(value: object) -> dict[str, object] | None:
     try:
-        # vLLM's dotted flags and templates can turn a boolean into text.
+        # Accept a boolean as a string too, because vLLM's dotted command-line flags and templates can turn it into text.
         return parse_sidecar_setting(
             parse_bool(value) if value and isinstance(value, str) else False if value in (None, "") else value
         )

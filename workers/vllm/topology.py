@@ -21,7 +21,10 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sharding:
-    """How an engine divides the KV among its ranks. ``stages`` has the pipeline stage of each cached layer, by name."""
+    """How an engine divides the KV among its ranks.
+
+    ``stages`` has the pipeline stage of each layer that has a KV cache, in the order of the layers' names.
+    """
 
     tp_size: int = 1
     pp_size: int = 1
@@ -34,9 +37,10 @@ class Sharding:
         return self.pp_size * self.pcp_size * self.tp_size
 
     def locate(self, rank: int) -> Place:
-        """Return a rank's stage, TP rank and DCP rank.
+        """Return a rank's pipeline stage, tensor-parallel (TP) rank and decode-context-parallel (DCP) rank.
 
-        Ranks are numbered with TP varying fastest and then PCP, but DCP groups are formed in the opposite order.
+        In vLLM's rank numbers, the TP rank varies faster than the prefill-context-parallel rank. Within a DCP group it is the
+        reverse.
         """
         stage, within = divmod(rank, self.pcp_size * self.tp_size)
         pcp_rank, tp_rank = divmod(within, self.tp_size)
@@ -45,7 +49,10 @@ class Sharding:
 
 @dataclass(frozen=True, slots=True)
 class Shards:
-    """The parts in which a rank hands off its blocks. There is one, with all its heads, unless ``max_tp_size`` is set.
+    """How a rank divides its KV heads into shards that are handed off separately.
+
+    There is one shard with all its heads, unless the legacy setting ``max_tp_size`` makes engines of different tensor-parallel
+    sizes use shards of one size.
 
     Attributes:
         ranks: The engine's tensor-parallel size.
@@ -60,27 +67,30 @@ class Shards:
 
     @property
     def first(self) -> int:
-        """The engine-wide index of this rank's first shard, or 0 without ``max_tp_size``."""
+        """The index of this rank's first KV head shard among those of all ranks, or 0 unless ``max_tp_size`` is set."""
         return self.rank * self.own if self.is_cut else 0
 
     def fit(self, ranks: int) -> bool:
-        """Return whether an engine with ``ranks`` ranks has the same shards."""
+        """Return whether a peer with the tensor-parallel size ``ranks`` divides its KV heads into the same shards."""
         return ranks == self.ranks
 
     def layout(self, whole: Layout) -> Layout:
-        """Return the layout in which each block is one shard."""
+        """Return the rank's KV layout ``whole`` as hand-offs see it, where each head shard of a block is a block of its own."""
         return whole
 
     def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
-        """Return the IDs, in the shard layout, of the local shard ``part`` of ``blocks``."""
+        """Return the block IDs by which hand-offs address this rank's KV head shard number ``part`` of vLLM's ``blocks``."""
         return tuple(blocks)
 
     def names(self, request: RequestId) -> tuple[RequestId, ...]:
-        """Return the request ID of each local shard's hand-off."""
+        """Return one transfer name for each of this rank's KV head shards, derived from the ID ``request``."""
         return (request,)
 
     def sources(self, addresses: Sequence[str]) -> list[tuple[str, int]]:
-        """Return the source address and engine-wide index of each local shard, given the addresses of the source's ranks."""
+        """Return, for each of this rank's KV head shards, the address of the prefill rank that has it and the shard's index.
+
+        ``addresses`` lists all prefill ranks, and the index counts the shards of the whole engine.
+        """
         return [(addresses[self.rank], 0)]
 
 
@@ -92,7 +102,8 @@ class Topology:
         dp_index: vLLM's ``data_parallel_index``.
         shares_server: Whether the API server balances requests over several data-parallel engines.
         local_dp_index: The engine's index among that server's engines on this host.
-        num_local_engines: Number of those engines. For a model without experts vLLM does not tell, and it is 1.
+        num_local_engines: The number of the API server's engines on this host. It is 1 for a dense model, for which vLLM does not
+            report it.
         num_hosts: Number of hosts that the engine spans.
         pcp_size: The size of prefill context parallelism, which adds ranks.
         dcp_size: The size of decode context parallelism, which divides a prompt's tokens among existing ranks.
@@ -127,7 +138,10 @@ class Topology:
         return self.pcp_size > 1 or self.dcp_size > 1
 
     def needs_packing(self, num_groups: int) -> bool:
-        """Return whether hand-offs must be packed, because a rank's blocks are not simply a range of layers and heads."""
+        """Return whether hand-offs must be packed, because a rank's blocks are not simply a range of layers and heads.
+
+        A packed hand-off gathers slices of KV into staging slots, for ranks whose blocks do not line up.
+        """
         return self.has_context_parallelism or (self.pp_size > 1 and num_groups > 1)
 
     @property
@@ -155,7 +169,8 @@ def read_topology(engine: Any) -> Topology:
     """Return the topology of rank 0 from a ``VllmConfig``."""
     parallel = engine.parallel_config
     index = parallel.data_parallel_index
-    # For dense models vLLM resets the data-parallel size to 1, so only the engine ID shows that engine 0 has siblings.
+    # For dense models, vLLM resets the data-parallel size to 1. Only the engine ID's suffix then shows that engine 0 is one of
+    # several data-parallel engines.
     has_siblings = engine.kv_transfer_config.engine_id.endswith(f"_dp{index}")
     shares_server = (has_siblings or parallel.data_parallel_size > 1) and not parallel.data_parallel_external_lb
     return Topology(

@@ -70,13 +70,14 @@ class RankReport(KVConnectorWorkerMetadata):
 
     Attributes:
         store: The results of store calls and copies.
-        tokens: Split points reported by prefill instances.
+        tokens: For each request whose prompt is divided between two instances, how many tokens the prefill instance computes.
         sidecars: The new status of each rank whose sidecar changed.
-        released: Holds on device blocks, once for each rank that has released them.
-        held: The holds that failed direct loads need.
+        released: The IDs of the sets of blocks that the scheduler keeps allocated for transfers, once for each rank that has
+            finished with them.
+        held: The blocks of failed GPU-to-GPU loads, which the scheduler must keep allocated because a peer may still write them.
         sketches: The results of an audit's tasks.
         model_changes: The weights and adapters that the ranks have loaded.
-        first_tokens: The tokens that have arrived with loads, or why they cannot be used.
+        first_tokens: The first tokens that prefill instances have sent with their KV, or why they cannot be used.
     """
 
     store: StoreReport = field(default_factory=StoreReport)
@@ -112,11 +113,13 @@ class WorkerSide:
     Args:
         device: The device that holds the cache, or None if it is in host memory.
         store_obstacle: Why the engine cannot use the KV store, if it cannot.
-        weights: The result of :func:`watch_rank_weights`, if the rank has been following its weights since earlier.
+        weights: The tracker of the rank's weights, if one was created before a process snapshot. By default, a new one is
+            created.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
-        ConfigError: The ``listen`` address is unavailable, ``staging_bytes`` is too small, or a required direct path cannot work.
+        ConfigError: The ``listen`` address is unavailable, ``staging_bytes`` is too small, or the GPU-to-GPU transport that
+            ``device_path`` requires cannot work.
     """
 
     def __init__(
@@ -187,7 +190,8 @@ class WorkerSide:
         self._copying = threading.Lock()  # This lock is held while the KV cache moves or a store copy starts.
         self._store: StoreWorker | None = None
         self._chains = Chains(read_groups(config, topology.dcp_size))
-        # The store gets a derived ID, because the operator chooses vLLM's engine ID and data-parallel engines may share it.
+        # Identify the engine to the store by a hash of its instance ID and data-parallel index. vLLM's engine ID may not be
+        # unique, because the operator chooses it and data-parallel engines may share it.
         self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))
         self._reported: object = None  # These are the fields of the SidecarStatus that was last sent to the scheduler.
         if settings.store_dir is not None:
@@ -209,13 +213,19 @@ class WorkerSide:
             self._staging.close()
 
     def unregister_cache(self) -> None:
-        """Close the direct paths, whose registrations would keep the cache's old memory. No block may be in use."""
+        """Deregister the KV cache from the GPU-to-GPU transports, which would keep vLLM from freeing its memory.
+
+        No block may be in use.
+        """
         self.agent.abandon_prefills()
         if self._staging is not None and self._staging.direct is not None:
             self._staging.direct.unregister()
 
     def restore_cache(self) -> None:
-        """Register the cache's new memory. A new session tells the sidecar and the peers about it."""
+        """Register the reallocated KV cache with the GPU-to-GPU transports.
+
+        The rank then attaches to its sidecar again, so that the sidecar and the peers learn of the new memory.
+        """
         if self._staging is not None and self._staging.direct is not None and self._staging.direct.register():
             self.agent.change_fingerprint(self._fingerprint)
             self._relocate_cache()
@@ -246,7 +256,8 @@ class WorkerSide:
             self.agent.query_split_points(plan.asked)
         if plan.loads:
             self.agent.load(plan.loads)
-            # Without per-layer hooks, a split prefill must wait here for its whole prefix.
+            # If this KV cache cannot be awaited layer by layer, a step that computes the end of a prompt must wait here until the
+            # whole prefix has arrived.
             if not self._cache.format.is_layerwise:
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
@@ -255,23 +266,26 @@ class WorkerSide:
             self.agent.note_step()
 
     def begin_plain(self, *, is_idle: bool) -> None:
-        """Start a step with an empty plan, as most decode steps are. It needs no :meth:`end`."""
+        """Start a step that has no transfers or store operations, like most decode steps.
+
+        The caller need not call :meth:`end`.
+        """
         self._enter_step(is_idle=is_idle)
         if self._overlaps_steps and not is_idle:
             self.agent.note_step()
 
     def wait_for_layer(self, name: str) -> None:
-        """Under split prefill, block until this layer of the prefix has arrived."""
+        """If this step computes the end of a prompt whose prefix is still arriving, block until this layer's KV is there."""
         if self.agent.split is not None and name in self._layers:
             self.agent.wait_for_layers(self._layers[name] + 1)
 
     def layer_written(self, name: str) -> None:
-        """Report a computed layer. Layers without their own KV are ignored."""
+        """Report that a layer has been computed, so that its KV can be sent. Layers without their own KV are ignored."""
         if name in self._layers:
             self.agent.layer_written()
 
     def end(self, plan: StepPlan) -> None:
-        """Finish a step: report its remaining pages and write its full blocks to the store."""
+        """Finish a step: make the KV that it has computed available to decode instances, and start its writes to the store."""
         copies = self.agent.end()
         if self._store is not None:
             self._store.end(plan.stored)
@@ -280,18 +294,18 @@ class WorkerSide:
 
     @property
     def may_have_finished(self) -> bool:
-        """Whether :meth:`take_finished` can have anything to do although vLLM has finished no request."""
+        """Whether to poll for finished transfers, because one may have ended or an empty step should wait for one."""
         return self._may_wait or self.agent.may_have_finished or (self._store is not None and self._store.pool.has_results)
 
     def take_finished(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
         """Return the finished hand-offs and store reads, and the number of successful reads.
 
-        The call that ends an idle step waits briefly, but the polls after it never do.
+        In an empty step, the first call waits briefly for a transfer, so that the engine does not spin. Later calls never wait.
         """
         if self._may_wait:
             self._may_wait = False
-            # Only a worker process is confined to one core. A rank in the scheduler's thread would make all schedulers of the
-            # host share that core.
+            # Confine an idle rank's polling to one core, but only if it has its own worker process. If it runs in the scheduler's
+            # thread, all schedulers on the host would end up sharing that core.
             if self._staging is None and self._is_polling:
                 self._cores.rest()
             self.agent.wait_for_loads()
@@ -327,7 +341,8 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # Giving the worker a non-empty target address tells the sidecar to allocate the pool's blocks itself.
+        # Announce a non-empty ``target`` address, which tells the sidecar that it, and not the engine, allocates the pool's
+        # blocks.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
@@ -354,9 +369,10 @@ class WorkerSide:
         return replace(self.weights.checkpoints.config, revision=self.weights.revision)
 
     def _complete_load(self, load: Load, is_current: bool) -> Load:
-        """Add the adapter to a load's digest, and convert its cached blocks into the layout's tokens.
+        """Add the LoRA adapter's hash to the prompt digest that a hand-off must match, and recompute ``cached_tokens``.
 
-        With opaque pages, the layout's block size may differ from vLLM's.
+        ``cached_tokens`` must use the block size of the transfer layout, which can differ from vLLM's if pages are sent as plain
+        bytes.
         """
         cached_tokens = (len(load.blocks) - sum(load.num_missing)) * self._layout.block_tokens
         return replace(load, digest=self._complete_digest(load, is_current), cached_tokens=cached_tokens)
@@ -370,7 +386,7 @@ class WorkerSide:
         return with_field(order.digest, Field.ADAPTER, None if adapters is None else adapters.identify(order.adapter))
 
     def _follow_weights(self) -> None:
-        """Make the sidecars see this rank as they would after a restart on its current weights."""
+        """Rebuild the KV fingerprint after a weight update, and attach to the sidecar and store again if it has changed."""
         identity = self.weights.report.identity
         if identity == self._identity:
             return
@@ -425,7 +441,7 @@ def watch_rank_weights(settings: Settings, topology: Topology) -> WeightWatcher:
 
 
 def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:
-    """Return one of the caches that are on the rank's device. HiSparse keeps others in host memory."""
+    """Return one layer's KV tensor, preferring one on the GPU, since vLLM's HiSparse offloading keeps some in host memory."""
     return max(caches.values(), key=lambda cache: cache.device.type != "cpu")
 
 

@@ -1,6 +1,6 @@
-"""The KV audit in vLLM. :mod:`kvferry.workers.audit` defines the terms.
+"""The KV audit in vLLM, with which routers check that reused KV is correct. :mod:`kvferry.workers.audit` defines the terms.
 
-Start with ``scheduler``, which follows the requests that a router has ordered to be audited. ``spans`` chooses the tokens to read
-in each KV cache group. A *task* asks all ranks to read some *spans*; ``tasks`` holds their blocks meanwhile, and ``messages``
-defines them. ``rank`` runs the tasks, and ``layers`` reads the pages.
+Start with ``scheduler``, which follows the requests that a router has marked for an audit. ``spans`` chooses the *spans*, the
+ranges of tokens to read in each KV cache group. A *task* asks all ranks to read some spans. ``tasks`` keeps vLLM from reusing
+their blocks meanwhile, and ``messages`` defines tasks and their results. ``rank`` runs the tasks, and ``layers`` reads the pages.
 """

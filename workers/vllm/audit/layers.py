@@ -1,4 +1,8 @@
-"""Reads the pages of a rank's layers: as bytes in an order that no sharding or page layout affects, and as floats."""
+"""Reads a rank's KV pages for audits.
+
+For exact hashes, it reads bytes in an order that no sharding or page layout affects. For comparisons with a recomputation, it
+reads floats.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +49,18 @@ class SpanPages:
         self._copies = other._copies
 
     def read(self, layer: Layer, start: int = 0, stop: int = 1) -> torch.Tensor:
-        """Return the bytes ``[blocks, kernel blocks, heads, rows, content]`` of some of the span's blocks."""
+        """Return one layer's bytes for the blocks [start, stop) of the audited token range.
+
+        The shape is ``[blocks, kernel blocks, heads, rows, content]``.
+        """
         pages = self._copies[layer][start:stop] if self.span.is_volatile else layer.cache.index_select(0, self._ids[start:stop])
         return pages.view(torch.uint8)
 
     def sample(self, positions: range, first: int, seed: int) -> torch.Tensor:
-        """Return the IDs of the blocks that are sampled for the audit. This range of blocks starts at the position ``first``."""
+        """Return the IDs of the blocks that ``seed`` selects for the audit among the block table's ``positions``.
+
+        ``first`` is the position of the first block of the audited token range.
+        """
         if positions not in self._samples:
             self._samples[positions] = self._upload([self.span.blocks[each - first] for each in choose_blocks(positions, seed)])
         return self._samples[positions]
@@ -67,9 +77,11 @@ class Layer:
     """Reads one layer's cache for audits. This base class treats a page as opaque bytes, which suits a circular buffer.
 
     Attributes:
-        cache: ``[blocks, kernel blocks, heads, rows, content]``, in words if possible, which are faster to gather than bytes.
-        skipped: Names its KV if decoding needs that and it cannot be sketched.
-        is_append_only: Whether computing a token leaves the rows of all earlier ones alone.
+        cache: The layer's KV as ``[blocks, kernel blocks, heads, rows, content]``. It is viewed as 32-bit words if possible,
+            which are faster to gather than bytes.
+        skipped: A description of the layer's KV for the audit's report, if the KV affects the output but cannot be compared with
+            a recomputation. Otherwise it is empty.
+        is_append_only: Whether computing a token leaves the KV of all earlier tokens unchanged.
     """
 
     def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
@@ -98,7 +110,10 @@ class Layer:
         return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
 
     def _describe_parts(self, pages: SpanPages, group: str, tensor: str, parts: Sequence[Part]) -> Rows:
-        """Describe how to hash a recurrent state's page head by head. Each head covers its shard of all ``parts``."""
+        """Describe how to hash the page of a recurrent state or circular buffer, with one hash per head.
+
+        ``parts`` are byte ranges of the page that are each divided by head. A head's hash covers its bytes in all of them.
+        """
         heads = self._find_heads(parts[0].num_shards)
 
         def read(*_: int) -> torch.Tensor:
@@ -119,9 +134,10 @@ class StateLayer(Layer):
         self.skipped = "" if self._sizes or self._is_draft else "recurrent states whose updates are deferred"
         places = compat.locate_states(self._spec)
         parts = self._shards.parts
-        if len(parts) == 1:  # Leave out the padding between the states.
+        if len(parts) == 1:  # Hash each recurrent state of the page separately, to leave out the padding between them.
             parts = tuple(Part(place.start, parts[0].num_shards, len(place)) for place in places if place)
-        # The page's parts are grouped by the index of their state and by their number of shards.
+        # The page's byte ranges that are hashed together, keyed by the index of their recurrent state and by their number of
+        # tensor-parallel shards.
         self._parts: dict[tuple[int, int], list[Part]] = {}
         for part in parts:
             number = next(number for number, place in enumerate(places) if part.offset in place)
@@ -145,7 +161,8 @@ class StateLayer(Layer):
 class AttentionLayer(Layer):
     """Reads an attention layer's cache.
 
-    It is digested per token if each token's bytes are known, and otherwise per kernel block, including any scales.
+    The KV is hashed token by token if the position of each token's bytes in a page is known. Otherwise each attention-kernel
+    block is hashed whole, including any quantization scales.
     """
 
     def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
@@ -202,7 +219,10 @@ class AttentionLayer(Layer):
         )
 
     def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
-        """Yield the blocks to project. A drafter's KV is left out: it depends on sampled tokens, and errors cost only speed."""
+        """Yield the sampled blocks whose KV the audit compares with a recomputation.
+
+        A draft model's KV is left out, because it depends on sampled tokens, and errors in it cost only speed.
+        """
         size = self._block_tokens
         tokens = pages.span.tokens
         if self._has_tokens and self._dcp_size == 1:
@@ -265,7 +285,7 @@ class AttentionLayer(Layer):
 def describe_layers(
     engine: VllmConfig, config: KVCacheConfig, caches: Mapping[str, torch.Tensor], topology: Topology
 ) -> list[list[Layer]]:
-    """Return the layers of each group that own a cache on this rank."""
+    """Return, for each KV cache group, an audit reader for every layer that has its own KV cache on this rank."""
     groups = read_cache_groups(config)
     layers: list[list[Layer]] = [[] for _ in groups]
     for info in read_layers(config, caches, engine.compilation_config.static_forward_context):

@@ -19,12 +19,15 @@ class Purpose(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Consecutive tokens whose KV an audit reads in one group. A state or a circular buffer is named by its last token.
+    """A range of tokens whose KV an audit reads in one KV cache group.
+
+    For a recurrent state or a circular buffer, the range has only the last token that was written to it.
 
     Attributes:
-        blocks: The IDs of the blocks that hold them.
-        is_volatile: Whether the request goes on to overwrite them, so that the ranks must copy them within this step: before its
-            forward pass if they have just arrived, and otherwise after it. The scheduler holds all other blocks.
+        blocks: The IDs of the blocks that have the tokens' KV.
+        is_volatile: Whether the request will overwrite the blocks, so that the ranks must copy them within this step. They copy
+            newly loaded KV before the forward pass, and other KV after it. If it is false, the scheduler keeps the blocks
+            allocated until they have been read.
     """
 
     purpose: Purpose
@@ -36,12 +39,12 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class SketchTask:
-    """Some of a request's KV, which the ranks start to read in this step.
+    """Tells the ranks to start reading some token ranges (``spans``) of a request's KV for an audit in this step.
 
     Attributes:
         number: Identifies the task. A task without ``spans`` cancels the earlier one with its number.
-        seed: Chooses the blocks to sketch. Only the task of the step that completes the prompt has one.
-        is_urgent: Whether it must end within the step, because its router cannot wait for the sketch.
+        seed: Selects the blocks to compare with a recomputation. Only the task of the prompt's last step has a seed.
+        is_urgent: Whether the task must end within the step, because the router cannot wait for its results.
     """
 
     number: int
@@ -56,8 +59,9 @@ class RankSketch:
     """One rank's new results for an audit task.
 
     Attributes:
-        weights: Identifies its weights and the adapter. Only the first report of a task with a seed has it.
-        skipped: The KV that it cannot sketch.
+        weights: Identifies the rank's weights and the request's LoRA adapter. It is set only in the first report for the task of
+            the prompt's last step.
+        skipped: Descriptions of the kinds of KV that the rank cannot compare with a recomputation.
         obstacle: Why the task has failed.
     """
 

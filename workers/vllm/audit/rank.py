@@ -1,4 +1,4 @@
-"""Runs one rank's part of the audits' tasks."""
+"""Reads and hashes one rank's KV as the scheduler's audit tasks request, spreading the work over engine steps."""
 
 from __future__ import annotations
 
@@ -74,11 +74,14 @@ class RankSketcher:
             else:
                 self.tasks.pop(task.number, None)
         self._is_due = True
-        if is_idle:  # Not every model runner calls wait_for_save in an empty step.
+        if is_idle:  # Do an empty step's audit work now, because not every model runner calls wait_for_save in such a step.
             self.sketch()
 
     def sketch(self) -> None:
-        """Do this step's share of the audit work, after its forward pass. Only an urgent task waits for the device."""
+        """Do this step's share of the audit work, after its forward pass.
+
+        This blocks on the device only for a task that must finish within the step.
+        """
         if not self._is_due:
             return
         self._is_due = False
@@ -105,7 +108,7 @@ class RankSketcher:
         return tuple(reports)
 
     def release_cache(self) -> None:
-        """Stop reading, because the cache is about to lose its memory."""
+        """Abort all audit tasks, because vLLM is about to free the KV cache's memory."""
         for running in self.tasks.values():
             running.job.abort("the engine has released its KV cache")
 

@@ -1,4 +1,8 @@
-"""Runs audits in vLLM's scheduler: follows the requests that a router has marked, and returns their KV sketches."""
+"""Runs KV audits in vLLM's scheduler.
+
+It follows the requests that a router has marked, and returns a *sketch* of their KV, which consists of hashes and random
+projections, for the router to compare.
+"""
 
 from __future__ import annotations
 
@@ -42,15 +46,16 @@ _UNREADABLE = "the audit cannot read any page of this prompt's KV"
 class _Audit:
     """A request whose KV is audited.
 
-    The earlier output of a resumed stream, ``num_restored`` tokens, counts as part of its prompt.
+    If the request resumes a stream from another instance, its ``num_restored`` earlier output tokens count as part of its prompt.
 
     Attributes:
-        source: Where KV that vLLM loads for it comes from.
-        is_own_load: Whether this connector loads that.
-        has_waited: Whether a step has passed since its lookup. Otherwise a load runs within its first step.
-        num_cached: The tokens that vLLM had when it last asked for more.
-        num_reused: The tokens that it had when it then started to compute, or None before that.
-        num_scheduled: The tokens up to the end of its latest step.
+        source: Where the request's external KV comes from: a hand-off, the store or another connector.
+        is_own_load: Whether kvferry's connector, and not another one, loads the external KV.
+        has_waited: Whether a step has passed since vLLM looked the request up in its prefix cache. If not, any load runs within
+            the request's first step, so the KV cannot be hashed on arrival.
+        num_cached: The number of tokens that vLLM found in its prefix cache at the latest lookup.
+        num_reused: The number of cached and loaded tokens with which the request started to compute, or None until it starts.
+        num_scheduled: The number of the request's tokens that have KV after its latest scheduled step.
     """
 
     order: Order
@@ -74,7 +79,10 @@ class _Audit:
     seed: int = 0
 
     def copy_prompt(self) -> None:
-        """Refresh the audit's copy of the prompt and its seed, because a connector may shorten the prompt before it runs."""
+        """Refresh the audit's copy of the prompt, because a connector may shorten the prompt before it runs.
+
+        This also derives the seed that selects the blocks to sample from the prompt's tokens.
+        """
         if len(self.tokens) != self.length and compat.has_token_prompt(self.request):
             self.tokens = copy_tokens(self.request, self.length)
             self.seed = derive_seed(self.tokens)
@@ -95,11 +103,12 @@ class _Audit:
 
 
 class AuditScheduler:
-    """Plans the ranks' audit work and gathers its results. While nothing is audited, each method returns after one test.
+    """Plans the ranks' audit work and gathers its results. While nothing is audited, its methods return at once.
 
     Args:
         sibling_hands_off: Whether there is exactly one other connector, which performs the hand-offs.
-        replay_tokens: The last tokens of a hit that vLLM runs again to rebuild a window, without rewriting their other KV.
+        replay_tokens: The number of tokens at the end of a cache hit that vLLM runs again to rebuild a sliding window. vLLM does
+            not rewrite their KV in other layers, so they still count as reused.
     """
 
     def __init__(
@@ -121,10 +130,13 @@ class AuditScheduler:
         self._replay_tokens = replay_tokens
         self._tasks = Tasks(pool, num_ranks)
         self._running: dict[str, _Audit] = {}  # The audits of unfinished requests are keyed by request ID.
-        self._collecting: dict[str, Order] = {}  # These requests, keyed by ID, collect an audit's results for a router.
-        self._responses: list[_Audit] = []  # These audited requests have ended since the last step.
+        # A router fetches an audit's results by sending a further request. This maps the ID of each such request to the router's
+        # instruction.
+        self._collecting: dict[str, Order] = {}
+        # These audited requests have ended since the last step, and their last recurrent state has yet to be hashed.
+        self._responses: list[_Audit] = []
         self._kept: Keeper[_Audit] = Keeper()
-        # The engine is described at start-up, because that takes too long for a step.
+        # The engine's settings and hardware are collected for audit reports at start-up, because that would delay a step.
         self._description = self._describe_engine() if read_key() else None
         report_missing_key()
         watch_prefix_cache_resets(pool, self._reset_prefix_cache)
@@ -135,7 +147,7 @@ class AuditScheduler:
         return self._tasks.is_busy or bool(self._responses)
 
     def add_request(self, request: Request) -> None:
-        """Register a request before vLLM queues it."""
+        """Apply a router's audit instruction in a new request, if it has one, before vLLM queues the request."""
         params = request.kv_transfer_params
         if (order := read_order(params)) is None:
             return
@@ -170,7 +182,7 @@ class AuditScheduler:
         self._restart(audit)
         audit.results.identity = self._weights.identity
         audit.num_cached = num_cached
-        # The source is recorded now, because planning a load clears do_remote_prefill.
+        # Record now whether the KV comes from a hand-off or the store, because planning a load clears do_remote_prefill.
         audit.source = HANDOFF if request.kv_transfer_params.get("do_remote_prefill") else STORE
         audit.is_own_load = False
         audit.has_waited = False
@@ -181,7 +193,7 @@ class AuditScheduler:
             audit.is_own_load = True
 
     def plan(self, step: Step) -> tuple[SketchTask, ...]:
-        """Return the tasks that start or are cancelled in a step."""
+        """Return the audit tasks that the ranks must start or cancel in a step."""
         self._kept.expire()
         if not (self._running or self.is_busy):
             return ()
@@ -199,12 +211,18 @@ class AuditScheduler:
         return self._tasks.take_unsent()
 
     def apply(self, sketches: Iterable[RankSketch]) -> None:
-        """Apply the ranks' audit results. Call this after applying their weight reports."""
+        """Apply the ranks' audit results.
+
+        Apply their weight reports first, so that an audit during which the weights changed is cancelled.
+        """
         for sketch in sketches:
             self._tasks.apply(sketch, self._weights.identity)
 
     def finish_request(self, request: Request, tables: Sequence[Sequence[int]] = ()) -> dict[str, Any] | None:
-        """Return the ``kv_transfer_params`` of a request that collects a sketch, and otherwise None."""
+        """Update the audits for a finished request.
+
+        If a router sent the request to fetch audit results, return those as ``kv_transfer_params``. Otherwise return None.
+        """
         if order := self._collecting.pop(request.request_id, None):
             return {PARAM: self._collect(order)}
         if (audit := self._running.pop(request.request_id, None)) is None:
@@ -215,7 +233,7 @@ class AuditScheduler:
             self._digest_response(audit, tables)
             if any(group.is_state for group in self._groups.members):
                 self._responses.append(audit)
-        # The sketch's expiry starts again, because the router collects it only after the request has ended.
+        # Restart the expiry timer of the audit's results, because the router fetches them only after the request has ended.
         if self._kept.get(audit.order.id) is audit:
             self._kept.put(audit.order.id, audit)
         return None
@@ -234,7 +252,8 @@ class AuditScheduler:
     def _follow(self, audit: _Audit, step: Step) -> None:
         request = audit.request
         start = request.num_computed_tokens
-        if start < min(audit.num_scheduled, audit.length):  # vLLM rewinds a request whose load fails within its step.
+        if start < min(audit.num_scheduled, audit.length):
+            # vLLM has rewound the request because a synchronous KV load failed, so its audit starts over.
             self._restart(audit)
             audit.source = _OTHER_CONNECTOR if start > audit.num_cached else audit.source
         if audit.is_complete:
@@ -243,7 +262,8 @@ class AuditScheduler:
         tables = step.kv_connector_block_state.get_block_ids(request.request_id)
         if audit.num_reused is None:
             self._begin(audit, tables)
-        # The request was preempted after it had output, so there may be no step that ends exactly at the end of its prompt.
+        # Cancel the audit of a request that was preempted after it had output. The audit needs a step that ends exactly at the
+        # end of the prompt, and the recomputation may have none.
         if request.num_tokens > audit.length and not audit.is_first_token_received:
             self._tasks.cancel(audit.results, "the request was preempted")
         elif audit.num_scheduled >= audit.length:
@@ -269,7 +289,7 @@ class AuditScheduler:
             self._tasks.start(audit.results, list(self._view_blocks(audit, tables).list_arrived(has_all_groups=has_all_groups)))
 
     def _digest_response(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
-        """Digest the output that the store may keep for a conversation's next turn."""
+        """Have the ranks hash the KV of a request's output tokens, which the store may keep for a conversation's next turn."""
         unit = count_unit_tokens(self._groups)
         end = (audit.request.num_tokens - 1) // unit * unit
         if end > audit.length:
@@ -303,7 +323,8 @@ class AuditScheduler:
         fields = audit.reply.encode(order, header, records, has_more)
         if "has_more" not in fields:
             self._kept.take(order.id)
-            self._tasks.cancel(results, NOT_KEPT)  # The request may still be running, and must start no further audit tasks.
+            # The router has fetched the last results, so cancel the audit. Its request may still run and would start more tasks.
+            self._tasks.cancel(results, NOT_KEPT)
         return fields
 
     def _describe_request(self, audit: _Audit, engine: Engine) -> Sketch:

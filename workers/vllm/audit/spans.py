@@ -11,7 +11,8 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-# The store keeps windows and states at the last two boundaries, which a drafter's lookahead may move back by one.
+# The number of block boundaries before a prompt's last one at which sliding windows and recurrent states are hashed too. The
+# store keeps them at the last two boundaries, or one boundary earlier with a draft model.
 _NUM_TAIL_UNITS = 2
 
 
@@ -26,10 +27,10 @@ def is_stored(group: Group) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class RequestBlocks:
-    """A request's blocks in one step.
+    """Selects the token ranges that an audit reads from a request's block tables, as they are in one step.
 
     Attributes:
-        num_reused: Number of leading tokens that it did not compute.
+        num_reused: The number of leading tokens whose KV the request got from a cache or a hand-off.
         num_drafts: Number of last tokens whose KV a drafter may write again.
         find_cached: Given a number of tokens and a group, returns the block in vLLM's prefix cache that ends there, or 0.
     """
@@ -64,7 +65,10 @@ class RequestBlocks:
                 yield from self._locate(Purpose.DIGEST, number, range(_find_first_digested(group, length), length))
 
     def list_storable(self, start: int, end: int) -> Iterator[Span]:
-        """Yield the attention KV of these tokens, and the windows and saved states that the store keeps for their end."""
+        """Yield the ranges to hash of the KV that the store may keep for the tokens [start, end).
+
+        They cover the tokens' full-attention KV, and the sliding windows and recurrent states near ``end``.
+        """
         unit = count_unit_tokens(self.groups)
         boundaries = range((end // unit - _NUM_TAIL_UNITS) * unit, end + 1, unit)
         for number, group in enumerate(self.groups.members):
@@ -79,8 +83,9 @@ class RequestBlocks:
     def list_sketched(self, length: int, step_end: int) -> Iterator[Span]:
         """Yield the KV to compare with a recomputation. That excludes circular buffers, and windows that vLLM rebuilds inexactly.
 
-        A step that ends behind the prompt has draft tokens. It leaves the state after each of its tokens in a block of its own,
-        beginning with the block of the running state.
+        ``step_end`` exceeds the prompt's ``length`` if the step also runs draft tokens. vLLM then saves the recurrent state after
+        each token in a separate block, and the first of them, at the block table position for ``step_end``, has the prompt's
+        state.
         """
         for number, group in enumerate(self.groups.members):
             if group.is_state:
@@ -102,7 +107,7 @@ class RequestBlocks:
         size = self.groups.members[number].block_tokens
         position = tokens.start // size
         blocks = list(self.tables[number][position : -(-tokens.stop // size)])
-        has_gaps = not all(blocks)  # Block 0 is vLLM's placeholder for one that a request does not need.
+        has_gaps = not all(blocks)  # Block ID 0 is vLLM's null block, which stands in for a block that the request does not need.
         # Blocks that have left their sliding window are looked up in the prefix cache, as the store does.
         if purpose is Purpose.DIGEST and has_gaps:
             for index in range(max(0, -(-self.num_reused // size) - position), len(blocks)):
@@ -118,14 +123,15 @@ class RequestBlocks:
 def _find_first_digested(group: Group, num_tokens: int) -> int:
     """Return the first token of a sliding window to digest.
 
-    It is rounded down so that a copy and its source digest the same ranges, which lets a mismatch name its layer.
+    The token index is rounded down so that the sender and the receiver of the KV hash the same token ranges. A mismatch of their
+    hashes can then be traced to a layer.
     """
     first = _find_first_needed(group, num_tokens)
     return first - first % gcd(group.block_tokens, MIN_SPAN_TOKENS)
 
 
 def _find_first_needed(group: Group, num_tokens: int) -> int:
-    """Return the first token to which the one after ``num_tokens`` tokens attends."""
+    """Return the index of the earliest token to which the token at index ``num_tokens`` attends in this KV cache group."""
     if group.chunk:
         return num_tokens - num_tokens % group.chunk
     return max(0, num_tokens + 1 - group.window) if group.window else 0

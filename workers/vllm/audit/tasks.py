@@ -1,4 +1,4 @@
-"""The scheduler's record of the ranks' tasks: it holds their blocks, and gathers their results. Pure (no I/O)."""
+"""Tracks audit tasks in the scheduler: keeps their KV blocks allocated, and gathers the ranks' results. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ class Results:
     """The audit results that the ranks have reported for one attempt to compute a request.
 
     Attributes:
-        identity: The engine's weights when vLLM looked the request up, before which it had no KV.
+        identity: The identity of the engine's weights when vLLM looked the request up in its prefix cache. The audit is cancelled
+            if the weights differ when the prompt is complete.
         weights: Each rank's weights and adapter when the prompt was complete.
         pending: The numbers of the unfinished tasks.
     """

@@ -3,8 +3,9 @@
 A cache whose layers all hold keys and values, or latents, of one shape gets the layout of its tensor views. Any other cache
 has *opaque pages*: bytes at vLLM's offsets and strides, which are divided only between heads and only where those are contiguous.
 
-On CPUs, each head of a block holds all its keys, packed by the kernel, followed by all its values. Only whole blocks of equal
-size can therefore be transferred, and the fingerprint names the packing.
+On CPUs, each head of a block holds all its keys, in an order that the attention kernel chooses, followed by all its values. Only
+whole blocks of equal size can therefore be transferred. The fingerprint, which peers compare before they share KV, records the
+kernel's order.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def _matches(view: View, layer: int, layout: Layout) -> bool:
     item = layout.dtype.itemsize
     content = view.shape[3] * item
     expected = (strides[Axis.BLOCK], strides[Axis.HEAD], content, item)
-    # The stride of an axis of size 1 is arbitrary.
+    # Axes of size 1 are not compared, because their strides are arbitrary.
     same = all(size == 1 or here == there for size, here, there in zip(view.shape, view.strides, expected, strict=True))
     return same and view.offset == layer * strides[Axis.LAYER]
 
@@ -95,8 +96,8 @@ class LayerCache:
         page_bytes: Bytes in use per scheduler block.
         dtype: The element type if a page is plain ``[heads, tokens, content]``, otherwise None.
         is_replicated: Whether all tensor-parallel ranks hold the same bytes.
-        spec: Layers with equal values are adjacent in memory.
-        encoding: Everything else that determines what the bytes of one head mean.
+        spec: The layer's KV cache spec as text. vLLM places layers with equal specs next to each other in memory.
+        encoding: Text that describes how to interpret one head's bytes, such as their element type, shape and quantization.
         scales: The quantization scales that are kept outside the pages.
         padded_bytes: Bytes that vLLM reserves per scheduler block.
     """
@@ -132,7 +133,8 @@ class CacheFormat:
 
     Attributes:
         group_layers: For each KV cache group, the number of leading layers of ``layout`` that its blocks use.
-        traits: Clauses for the fingerprint, which are stored data.
+        traits: Phrases that this format adds to the KV fingerprint. They enter the keys of stored blocks, so they must not
+            change.
         is_layerwise: Whether vLLM's layer hooks report each group's layers in the layout's order.
     """
 
@@ -173,7 +175,8 @@ def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheForma
     vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
     """
     if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
-        return ()  # The fingerprint needs no clause about placement, because this layout already lists the layers in model order.
+        # The fingerprint need not record the layers' order in memory, because this layout already lists them in model order.
+        return ()
     groups = [list(group) for _, group in groupby(stages[0], lambda layer: layer.group)]
     actual = [[layer.name for layer in sorted(group, key=lambda layer: layer.view.offset)] for group in groups]
     implied = [[layer.name for layer in _cluster(group, lambda layer: layer.encoding)] for group in groups]
@@ -235,7 +238,8 @@ def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology)
     is_replicated = all(layer.is_replicated for layer in layers)
     can_split = all(layer.has_contiguous_heads and not layer.is_replicated for layer in layers)
     heads = gcd(*(layer.view.shape[1] for layer in layers)) if can_split else 1
-    # Only whole blocks are transferred, so a "token" of an opaque layout is merely an equal fraction of a page.
+    # This layout treats pages as plain bytes. Only whole blocks are transferred, so its "token" need not be a real token, and is
+    # merely an equal fraction of a page.
     tokens = gcd(*(layer.block_tokens for layer in layers), *(layer.block_stride // heads for layer in layers))
     dims = tuple(stride // heads // tokens for stride in strides)
     layout = Layout(len(dims), 1, heads, max(dims), DType.UINT8, tokens, num_blocks, FUSED)
@@ -252,7 +256,10 @@ def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology)
 
 
 def _find_arrays(layers: Sequence[LayerCache], num_blocks: int) -> list[tuple[int, int]]:
-    """Return the offset and block stride of the dense arrays that make up the cache, in model order. Groups share arrays."""
+    """Return the byte offset and block stride of each contiguous array of blocks in the KV cache, in model order.
+
+    Layers of different KV cache groups can overlay the same array, which is listed once.
+    """
     arrays = list(dict.fromkeys((layer.view.offset, layer.block_stride) for layer in layers))
     offsets, strides = zip(*sorted(arrays), strict=True)
     is_dense = offsets == tuple(accumulate((stride * num_blocks for stride in strides[:-1]), initial=0))

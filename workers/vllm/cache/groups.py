@@ -60,7 +60,7 @@ class Groups:
     Attributes:
         block_tokens: The smallest block size, not counting circular buffers.
         windows: How many tokens each group looks back at most, or None for full attention.
-        members: The groups. By default they have ``block_tokens`` and sliding ``windows``.
+        members: The groups. If omitted, there is one for each entry of ``windows``, with the block size ``block_tokens``.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
         lookahead: Number of later tokens on which a token's KV depends, as that of an EAGLE or MTP drafter does.
     """
@@ -93,20 +93,25 @@ class Groups:
 
     @property
     def lags_only_in_states(self) -> bool:
-        """Whether a prefix that the full-attention group has cached can lack only recurrent states, and no other KV."""
+        """Whether the model has recurrent states, one full-attention group, and no sliding windows or chunked attention.
+
+        A prefix whose full-attention blocks are cached can then lack only its recurrent states.
+        """
         others = [group for group in self.members if not (group.is_state or group.is_ring)]
         return any(group.is_state for group in self.members) and len(others) == 1 and not (others[0].window or others[0].chunk)
 
     def tokens(self, prompt_tokens: int) -> int:
         """Return the number of prompt tokens to transfer.
 
-        With sliding windows the last token is left out. vLLM recomputes it after a full hit, but would keep only the window of
-        the following token, which is one token short.
+        With sliding windows the last token is left out. After a hit on the whole prompt, vLLM would recompute that token, but
+        would already have dropped the oldest token of its attention window.
         """
         return max(0, prompt_tokens - max(self.num_held_back, any(self.windows)))
 
     def count_provisional(self) -> int:
-        """Return how many of a hand-off's last tokens the receiver recomputes, because their draft KV rests on guessed tokens.
+        """Return how many of a hand-off's last tokens the decode instance must recompute.
+
+        The draft model's KV for these tokens depends on later tokens, which the prefill instance could only guess.
 
         This happens only with multi-module MTP, for which vLLM lengthens sliding windows by as many tokens. Recurrent states,
         circular buffers and chunked attention cannot be rewound, so the result is 0 for them.
@@ -128,13 +133,16 @@ class Groups:
         return tuple(len(group.find_needed(self.tokens(prompt_tokens))) for group in self.members)
 
     def count_missing(self, prompt_tokens: int, num_cached: int) -> tuple[int, ...]:
-        """Return how many of each group's :meth:`blocks` a receiver lacks if it has the first ``num_cached`` tokens."""
+        """Return how many blocks of each KV cache group a receiver needs if it has the prompt's first ``num_cached`` tokens."""
         needed = (group.find_needed(self.tokens(prompt_tokens)) for group in self.members)
         present = (num_cached // group.block_tokens if group.is_cached else 0 for group in self.members)
         return tuple(max(0, span.stop - max(span.start, count)) for span, count in zip(needed, present, strict=True))
 
     def count_window_blocks(self, num_tokens: int) -> int:
-        """Return the most blocks that sliding windows and chunks can need for ``num_tokens`` more tokens and their drafts."""
+        """Return an upper bound on the new blocks that local attention needs for ``num_tokens`` more tokens.
+
+        It covers all sliding-window and chunked-attention groups, with one extra block each for draft tokens.
+        """
         windows = [group for group in self.members if (group.window or group.chunk) and not (group.is_state or group.is_ring)]
         return sum(-(-num_tokens // group.block_tokens) + 1 for group in windows)
 
@@ -158,7 +166,11 @@ class TransferOrder:
 
 
 def order_blocks(groups: Sequence[Sequence[BlockId]], last: int | Sequence[int]) -> TransferOrder:
-    """Order the blocks for a receiver that lacks the ``last`` trailing blocks, given for all groups or for each."""
+    """Order a prompt's blocks for transfer: first those that the receiver has cached, then those that it lacks.
+
+    ``last`` is the number of blocks that it lacks at the end of each KV cache group, as one number for all groups or one per
+    group.
+    """
     limits = [last] * len(groups) if isinstance(last, int) else last
     counts = [min(limit, len(blocks)) for limit, blocks in zip(limits, groups, strict=True)]
     there: list[BlockId] = []

@@ -38,7 +38,7 @@ class CacheMemory:
 
     @staticmethod
     def of(tensors: Iterable[torch.Tensor]) -> CacheMemory:
-        """Return the storages behind views of a cache."""
+        """Build a :class:`CacheMemory` from the distinct storages that underlie the KV cache's ``tensors``."""
         import torch
 
         views = {view.untyped_storage().data_ptr(): view for view in tensors}
@@ -46,7 +46,7 @@ class CacheMemory:
         return CacheMemory(sorted(flat, key=torch.Tensor.data_ptr))
 
     def find_offset(self, tensor: torch.Tensor) -> int:
-        """Return the offset of a view's first byte."""
+        """Return the byte offset at which ``tensor`` starts in the KV cache, counting the allocations as adjacent."""
         index = [buffer.data_ptr() for buffer in self.buffers].index(tensor.untyped_storage().data_ptr())
         return self._starts[index] + int(tensor.storage_offset()) * tensor.itemsize
 
@@ -56,7 +56,10 @@ class CacheMemory:
         return PageArray(offset - self._starts[index], stride, nbytes).view(self.buffers[index], num_rows)
 
     def view_pages(self, layout: Layout) -> list[DevicePages]:
-        """Return each layer's pages. ``layout`` may be the store's layout, whose axis order can differ from the cache's."""
+        """Return a view of each layer's pages in the KV cache.
+
+        The cache's own axis order, if known, overrides that of ``layout``, which may be the KV store's layout.
+        """
         layout = replace(layout, order=self.order or layout.order)
         return [self.view(*location, layout.blocks) for location in layout.locate_pages()]
 

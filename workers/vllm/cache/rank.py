@@ -52,8 +52,8 @@ T = TypeVar("T")
 
 _FLOAT_TYPES = {f"torch.{dtype.value}": dtype for dtype in DType if dtype is not DType.UINT8}
 
-# Staging slots of this size keep the sidecars' overhead per slot small. Little is wasted, because only the last slot of a batch
-# can be partly empty.
+# The minimum size of a staging slot with the ``reshard`` setting. It keeps the sidecars' overhead per slot small. Little is
+# wasted, because only the last slot of a batch can be partly empty.
 _MIN_SLOT_BYTES = 256 << 10
 _TOKENS_PER_SLOT = 16
 
@@ -72,14 +72,17 @@ class _Stage(NamedTuple):
 
 
 class RankCache:
-    """A rank's ``layers``, and the ``format`` in which it hands them off. All pipeline stages must construct it together.
+    """Describes the ``layers`` of one rank's KV cache, and the ``format`` in which the rank hands KV off.
+
+    The constructor is a collective call, which all pipeline stages must make together.
 
     Args:
         reshard: Whether to use a format that is the same for all parallel sizes.
 
     Attributes:
-        is_packed: Whether the rank's blocks do not have the layout of ``format``, so that every hand-off must be packed.
-        model: The description for packed hand-offs.
+        is_packed: Whether the rank's blocks do not have the layout of ``format``. Every hand-off must then be *packed*: the
+            slices of KV that the peer needs are gathered into staging slots.
+        model: The layers of all pipeline stages and their sharding, from which packed hand-offs are planned.
 
     Raises:
         LayoutMismatchError: The memory layout is unsupported.
@@ -110,10 +113,12 @@ class RankCache:
 
     @property
     def store_layout(self) -> Layout | None:
-        """The layout of this rank's part of stored blocks, or None if they cannot be stored. The fingerprint names the stage.
+        """The layout of this rank's share of each block in the KV store, or None if its blocks cannot be stored.
 
-        The axis order is part of disk headers and object names, so the connector's own choice of a block-major cache must not
-        change it.
+        It omits the pipeline stage's range of layers, which the store's fingerprint records.
+
+        The layout is layer-major even if the connector has chosen a block-major cache. The axis order is part of disk headers and
+        object names, so changing it would hide the blocks that are already stored.
         """
         if self._storable is None:
             return None
@@ -169,7 +174,7 @@ class RankCache:
         return build_fingerprint(base, self._engine, handoff.layout, modules, shards, groups, handoff.traits, backends)
 
     def _list_names(self) -> list[list[str]]:
-        """Return the layers of each group, over all stages."""
+        """Return the layer names of each KV cache group, over all pipeline stages."""
         return [list(chain.from_iterable(group)) for group in zip(*(each.names for each in self._stages), strict=True)]
 
     def _find_storable_layout(self) -> Layout | None:
@@ -210,7 +215,8 @@ class RankCache:
     def _choose_format(self, topology: Topology, merged: list[LayerCache] | None = None) -> CacheFormat:
         stages = [merged] if merged else [stage.layers for stage in self._stages]
         found = choose_format(stages, topology, self._engine.model_config.get_total_num_kv_heads())
-        # The layers' placement is not recorded with vLLM before 0.35, because the keys of blocks already stored must not change.
+        # With vLLM before 0.35, the fingerprint omits the layers' order in memory, because adding it would change the keys of
+        # blocks that are already stored.
         placement = describe_placement(stages, found) if has_manager_configs(self._config) else ()
         return replace(found, traits=found.traits + placement)
 
@@ -265,7 +271,10 @@ class RankCache:
 
 
 def read_groups(config: KVCacheConfig, dcp_size: int = 1) -> Groups:
-    """Return the groups as the scheduler allocates them. Raises ConfigError if the connector cannot transfer one of them."""
+    """Return the KV cache groups with the scheduler's block sizes, which span all decode-context-parallel ranks.
+
+    Raises ConfigError if the connector cannot transfer one of the groups.
+    """
     groups = read_cache_groups(config)
     members = [
         replace(group.blocks, block_tokens=group.blocks.block_tokens * (dcp_size if group.is_dcp_sharded else 1))
@@ -316,7 +325,8 @@ def _read_layer(name: str, number: int, group: CacheGroup, cache: torch.Tensor, 
         is_replicated = is_latent(spec) or (group.blocks.is_ring and spec.max_tp_shards == 1)
         is_token_major = view.shape[1] > 1 and view.strides[1] < view.strides[2]
         details = f"{spec.kv_quant_mode.name} {is_token_major}"
-        # A circular buffer stays opaque, because its head axis is not always sharded across ranks.
+        # A circular buffer gets no element type and is sent as plain bytes, because its heads are not always sharded across
+        # ranks.
         if view.shape[2] == spec.block_size and not group.blocks.is_ring:
             dtype = _FLOAT_TYPES.get(str(cache.dtype), DType.UINT8 if _is_plain_fp8(spec) else None)
     return LayerCache(
@@ -342,7 +352,10 @@ def _is_plain_fp8(spec: Any) -> bool:
 
 
 def _read_scales(module: Any) -> tuple[float, ...]:
-    """Return a layer's per-tensor scales. Per-head scales differ between ranks, and only the weights' identity covers them."""
+    """Return a layer's per-tensor KV quantization scales, for the fingerprint.
+
+    Per-head scales are left out, because they differ between ranks. They are checked only as part of the model's weights.
+    """
     scales = (getattr(module, name, None) for name in ("_k_scale", "_v_scale"))
     return tuple(float(scale) for scale in scales if scale is not None and scale.numel() == 1)
 
@@ -353,7 +366,8 @@ class LayerShards:
 
     Attributes:
         encoding: What the bytes mean, in terms that are the same for all parallel sizes.
-        is_known: False if the page is one opaque shard per rank, which only an equal tensor-parallel size can use.
+        is_known: False if the page's structure is unknown. Each rank's page then counts as one shard, and can be handed off only
+            to an engine with the same tensor-parallel size.
     """
 
     parts: tuple[Part, ...]
@@ -362,7 +376,7 @@ class LayerShards:
 
 
 def read_shards(engine: VllmConfig, group: CacheGroup, layer: LayerCache, module: Any) -> LayerShards:
-    """Return the shards of a layer. ``module`` is its entry in vLLM's static forward context."""
+    """Return how tensor parallelism shards a layer's KV. ``module`` is its entry in vLLM's static forward context."""
     spec = group.specs[layer.name]
     tp_size = engine.parallel_config.tensor_parallel_size
     nbytes = layer.page_bytes // layer.num_kernel_blocks
@@ -398,11 +412,12 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
 
 
 def _group_by_head(slices: Sequence[StateSlice], shape: Sequence[int], tp_size: int, *, values_first: bool) -> tuple[Part, ...]:
-    """Convert the slices of a Mamba-2 or GDN state into parts that are sharded by head.
+    """Convert vLLM's tensor-parallel slices of a Mamba-2 or gated delta net state into byte ranges sharded by head.
 
     The slices must be three projections and a recurrent state of ``shape``. Otherwise the result is empty.
 
-    vLLM shards a projection by channel. The fingerprint counts heads, and must equal that of releases without slices.
+    vLLM counts a projection's shards in channels. They are converted to heads so that the KV fingerprint equals the one computed
+    with vLLM releases that do not declare slices.
     """
     if len(slices) != 4 or len(shape) != 3:
         return ()
@@ -427,8 +442,9 @@ def _has_contiguous_heads(spec: Any, layer: LayerCache, module: Any) -> bool:
 def _count_heads(engine: VllmConfig, spec: Any, module: Any) -> int:
     """Return a layer's total number of KV heads, for a rank that holds a single head.
 
-    A wrong count is harmless. Instances that count differently refuse each other, and among ranks that seem to hold the same
-    head, a decode rank asks the one at its own relative position.
+    A wrong count cannot corrupt KV. Instances that count differently have different fingerprints and refuse each other. If the
+    count is too low, several prefill ranks seem to hold the same head, and a decode rank still reads from the one whose relative
+    position in the tensor-parallel group matches its own.
     """
     # Some layers, such as a sparse-attention indexer, do not have the model's number of KV heads.
     if spec.max_tp_shards or not hasattr(module, "num_kv_heads"):

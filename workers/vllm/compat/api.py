@@ -48,9 +48,10 @@ def can_load_replayed_windows() -> bool:
 def describe_cache_access(path: DevicePath, *, gpudirect: bool) -> Any:
     """Return the ``KVCacheAccess`` flags of a connector. Only releases with the extensible cache ask for them.
 
-    ``gpudirect`` registers the cache as one dma-buf. The extensible cache has an allocation per layer, and ``LEGACY_IPC`` is the
-    flag that turns it off. A direct path accepts it once ``REGISTERS`` has made each allocation one physical chunk. NIXL reaches
-    it over NVLink only through an IMEX channel, so with ``EXPORTS_FABRIC`` vLLM turns it off on hosts that have none.
+    The ``gpudirect`` setting needs the KV cache as one dma-buf. vLLM's extensible cache has an allocation per layer, so
+    ``LEGACY_IPC`` is set to disable that cache. GPU-to-GPU transfers can use the extensible cache if each allocation is one
+    physical chunk, which ``REGISTERS`` requests. NIXL over NVLink also needs an IMEX channel, so ``EXPORTS_FABRIC`` makes vLLM
+    disable the extensible cache on hosts without one.
     """
     from vllm.config.kv_transfer import KVCacheAccess
 
@@ -63,7 +64,7 @@ def describe_cache_access(path: DevicePath, *, gpudirect: bool) -> Any:
 
 
 def describe_hit_sources(host: int, disk: int, peers: int, objects: int) -> dict[Any, int]:
-    """Return numbers of tokens by ``CacheHitSource``, which has no member for object storage."""
+    """Return the numbers of loaded tokens by vLLM's ``CacheHitSource``. Object storage is ``EXTERNAL_UNSPECIFIED``."""
     from vllm.v1.metrics.cache_hit_source import CacheHitSource as Source
 
     counts = {Source.HOST: host, Source.DISK: disk, Source.P2P: peers, Source.EXTERNAL_UNSPECIFIED: objects}

@@ -82,7 +82,7 @@ def find_decoder(engine: VllmConfig, spec: Any, cache: torch.Tensor) -> Callable
 
 
 def locate_states(spec: Any) -> list[range]:
-    """Return the bytes of each recurrent state in a page."""
+    """Return the range of byte offsets that each recurrent state occupies in a page."""
     places = []
     offset = 0
     for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True):
@@ -95,7 +95,8 @@ def locate_states(spec: Any) -> list[range]:
 def view_states(engine: VllmConfig, spec: Any, page: torch.Tensor) -> dict[int, torch.Tensor]:
     """Return the recurrent states in a page by index, limited to the values that depend only on the tokens so far.
 
-    ReplaySSM defers its updates. A convolution's state ends with a column for each draft token, which a prefill does not write.
+    With vLLM's ReplaySSM the result is empty, because it defers its state updates. The last columns of a convolution's state are
+    left out, because they are reserved for draft tokens and a prefill does not write them.
     """
     if getattr(engine.cache_config, "use_replayssm", False):
         return {}
@@ -146,7 +147,7 @@ def mask_cpu_page(layer: Any, block: torch.Tensor, tokens: Sequence[int]) -> tor
 
 
 def order_cpu_page(layer: Any, block: torch.Tensor) -> torch.Tensor:
-    """Return the indices that sort the elements of one head of a page like ``block`` by token."""
+    """Return the indices that put one head's elements into token order, for a CPU attention page shaped like ``block``."""
     num_tokens = block.shape[2]
     owners = torch.zeros(block[0, 0].numel(), dtype=torch.int64)
     for bit in range((num_tokens - 1).bit_length()):
@@ -156,7 +157,7 @@ def order_cpu_page(layer: Any, block: torch.Tensor) -> torch.Tensor:
 
 
 def describe_settings(engine: VllmConfig) -> dict[str, str]:
-    """Return the engine settings that affect KV. None of them can hold a path, an address or a secret."""
+    """Return the engine settings that affect KV, for audit reports. They include no path, address or secret."""
     settings = {
         name: str(value)
         for section, names in _SETTINGS.items()

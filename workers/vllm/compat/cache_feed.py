@@ -1,6 +1,7 @@
-"""Connects a :class:`FeedLog` to vLLM's block pool, and to a route of its API servers.
+"""Reports the changes of vLLM's prefix cache to routers, through a route of its API servers.
 
-Routers of earlier releases poll a :class:`~kvferry._released.vllm.cache_log.CacheLog` instead, if the engine :func:`has_feed`.
+The block pool's KV events go into a :class:`FeedLog`, to which routers subscribe. Routers of earlier kvferry releases poll a
+:class:`~kvferry._released.vllm.cache_log.CacheLog` instead, which exists only if the engine starts its own sidecar.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _FEED_METHOD = "kvferry_request_cache_update"
 
 
 def has_feed(engine: VllmConfig) -> bool:
-    """Return whether the engine starts its own sidecar. Otherwise routers of earlier releases read vLLM's KV events."""
+    """Return whether routers of earlier kvferry releases can poll this engine for changes of its prefix cache.
+
+    They can if the engine starts its own sidecar. Otherwise they read vLLM's KV events.
+    """
     settings = engine.kv_transfer_config.kv_connector_extra_config
     children = [child.get("kv_connector_extra_config") or {} for child in settings.get("connectors", ())]
     return any("sidecar" in each for each in (settings, *children))
@@ -70,7 +74,10 @@ class _PoolFollower:
             intercept(pool, "emit_cached_block_events", self._skip_repeats)
 
     def request_update(self, name: str) -> Future[bytes]:
-        """Return a future of a subscriber's next cache update. The engine core keeps running, and replies when it is done."""
+        """Return a future of the next prefix cache update for the subscriber ``name``.
+
+        The engine core keeps stepping meanwhile, and replies to the API server when the future completes.
+        """
         update: Future[bytes] = Future()
         self._collect()
         self._log.request(name, update.set_result)
@@ -109,7 +116,7 @@ class _PoolFollower:
 
 
 class _EngineCores:
-    """Gives the cache feed's route access to vLLM's engine cores.
+    """Lets the HTTP route that reports the prefix cache to routers call vLLM's engine cores.
 
     This implements :class:`~kvferry.workers.feed.route.Schedulers` for the FastAPI application with ``state``.
     """
@@ -131,7 +138,7 @@ class _EngineCores:
         return pull_updates(partial(self.call, _FEED_METHOD, rank), interval)
 
     async def call(self, method: str, rank: int, argument: str) -> bytes:
-        """Return the result of an engine core's method, or b"" if it has none or fails."""
+        """Call ``method`` on the engine core ``rank``. Return its result, or b"" if it returns nothing or the call fails."""
         # Shield the call from cancellation, because vLLM logs an error if a result arrives for a cancelled call.
         return await asyncio.shield(self._call(method, rank, argument))
 

@@ -1,8 +1,9 @@
 """Reads vLLM's KV cache groups in one form for all releases, and chooses the layout to request on a GPU.
 
-Up to 0.34 the class of a group's spec says how its blocks are allocated. From 0.35 on a spec describes only bytes, and the group
-names a manager class with parameters. An unknown class has the policy of its base, unless that manager keeps other blocks.
-Fields are read without defaults, so that a change in vLLM is an error here and never a window of zero tokens.
+Up to vLLM 0.34, the class of a group's spec says how its blocks are allocated. From 0.35 on, a spec describes only bytes, and the
+group names a manager class with parameters. An unknown class is treated like its base class, unless it is a manager that
+overrides which blocks are kept. Fields are read without defaults, so that a field that vLLM renames raises an error instead of
+being read as an empty sliding window.
 """
 
 from __future__ import annotations
@@ -46,13 +47,14 @@ _POLICIES = {
 KINDS = {name: policy for policy, names in _POLICIES.items() for name in names.split()}
 """The block allocation policy of each known spec or manager class, by class name."""
 
-# A KV cache manager that overrides any of these members may keep other tokens in its block table than its base class does.
+# A KV cache manager that overrides any of these members may keep other tokens in its block table than its base class does, so it
+# cannot be treated like that base class.
 _ALLOCATION_MEMBERS = frozenset(
     {"get_num_skipped_tokens", "remove_skipped_blocks", "max_num_blocks_per_req", "uses_slot_mapping"}
 )
 
-# vLLM cannot split the blocks of a block-major cache into kernel blocks. No attention backend needs to split blocks of these
-# sizes, or of its own default size.
+# The block sizes, besides an attention backend's default, with which a block-major cache is safe. vLLM cannot split the blocks of
+# such a cache into smaller kernel blocks, and no backend needs to split blocks of these sizes.
 _UNSPLIT_BLOCK_TOKENS = (16, 32, 64)
 
 
@@ -65,7 +67,8 @@ class CacheGroup:
         specs: vLLM's spec of each layer.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
         is_dcp_sharded: Whether decode context parallelism divides the group's tokens among ranks.
-        is_replayed: Whether vLLM recomputes its window, of ``replay_tokens``, after a load that lacks it.
+        is_replayed: Whether vLLM rebuilds the group's sliding window after a load that lacks it, by running the last
+            ``replay_tokens`` tokens again.
         is_on_host: Whether its blocks are in a pool of their own in host memory.
     """
 
@@ -83,7 +86,7 @@ class CacheGroup:
 class StateSlice:
     """A rank's share of one component of a recurrent state: ``num_channels`` adjacent channels at each of the byte ``offsets``.
 
-    With more than ``max_shards`` ranks, neighbors hold copies.
+    The component divides into at most ``max_shards`` shards. With more ranks than that, adjacent ranks hold the same shard.
     """
 
     offsets: Sequence[int]
@@ -109,7 +112,7 @@ def is_extensible(engine: VllmConfig) -> bool:
 
 
 def is_rearranged(groups: Sequence[CacheGroup]) -> bool:
-    """Return whether HiSparse moves the KV between groups."""
+    """Return whether vLLM's HiSparse offloading for sparse attention is in use, which moves KV between KV cache groups."""
     return any(group.is_on_host or not group.blocks.is_transferred for group in groups)
 
 
@@ -162,20 +165,23 @@ def refuse_cache(why: str, hint: str = "See docs/reference/models.md.") -> Confi
 
 
 def choose_cache_layout(engine: VllmConfig) -> str:
-    """Return the block-major layout if it changes only the order of the pages, and otherwise the layer-major one.
+    """Return the KV cache layout to request from vLLM: block-major where that is safe, and otherwise layer-major.
 
-    With layers that differ or have opaque pages, it would also change the groups or the fingerprint.
+    Block-major is safe if it only reorders the pages. If the layers differ, or their pages are not plain arrays of heads and
+    tokens, it would also change the KV cache groups or the fingerprint that peers compare.
 
-    vLLM passes a connector only its configuration. The layers' specs and the layouts that their backends support are read from
-    the function that resolves the layout, and a release that keeps them elsewhere gets a layer-major cache.
+    vLLM passes a connector only its configuration. The layers' specs and supported layouts are therefore read from the stack
+    frame of vLLM's ``resolve_kv_cache_layout``. If they are not found there, the result is layer-major.
     """
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != "resolve_kv_cache_layout":
         frame = frame.f_back
     known = frame.f_locals if frame is not None else {}
     specs = known.get("kv_cache_specs", ())
-    layers = known.get("layer_configs", specs)  # From vLLM 0.35 on, a layer's sliding window is not part of its KV cache spec.
-    # MultiConnector passes its children a copy of the configuration, and fails unless they all request the same layout.
+    # Compare the layers' configurations if there are any, because from vLLM 0.35 on a spec omits the sliding window.
+    layers = known.get("layer_configs", specs)
+    # Under a MultiConnector the layout stays layer-major, because all its children must request the same one. It is recognized by
+    # the copy of the configuration that it passes to them.
     is_only_connector = known.get("vllm_config") is engine
     is_suitable = (
         is_only_connector
@@ -255,7 +261,7 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
 
 
 def _list_equivalent_managers(manager: type) -> list[str]:
-    """Return the names of a manager class and of those bases whose block tables hold the same tokens, nearest first."""
+    """Return the names of a KV cache manager class and of the base classes that keep the same blocks, in MRO order."""
     names = []
     for base in manager.__mro__:
         names.append(base.__name__)

@@ -143,7 +143,8 @@ def loses_routed_experts(engine: VllmConfig) -> bool:
 def _check(needs: Sequence[Need], *, warns: bool = False) -> None:
     try:
         installed = version("vllm")
-    except PackageNotFoundError:  # vLLM has no version metadata, because it is on the Python path without having been installed.
+    except PackageNotFoundError:
+        # Skip the check, because vLLM has no version metadata if it is on the Python path without having been installed.
         return
     if warns or find_missing(needs):
         check_engine("vLLM", installed, TESTED, needs)

@@ -15,7 +15,7 @@ def has_checksums(transfer: Any) -> bool:
 
 
 def lacks_checksums(request: Request) -> bool:
-    """Return whether vLLM depends on the connector for the checksums of a decode request."""
+    """Return whether a decode request came without the prefill's KV checksums, so that the connector must fetch them."""
     return request.kv_transfer_params.get(_PARAM) is None
 
 

@@ -13,7 +13,10 @@ _MARGIN_FRACTION = 0.75
 
 
 def read_page_table_budget(worker: Any) -> PageTableBudget:
-    """Return the device memory that a worker can spare for page tables, or the minimum if vLLM lacks the needed figures."""
+    """Return the device memory that a worker can spare for the GPU page tables that map pinned host memory.
+
+    If vLLM does not provide its memory statistics, the result is the minimum budget.
+    """
     cache = getattr(worker.model_runner, "extensible_kv_cache", None)
     peak_bytes = getattr(cache, "reserved_headroom_bytes", 0)
     margin_bytes = max(_MIN_MARGIN_BYTES, int(_MARGIN_FRACTION * peak_bytes))

@@ -27,8 +27,9 @@ def skip_discarded_output(client: Any) -> None:
 def _generate(original: Callable[..., Any], /, prompt: Any, sampling_params: Any, *args: Any, **options: Any) -> Any:
     params = (sampling_params.extra_args or {}).get("kv_transfer_params")
     if isinstance(params, dict) and params.get("do_remote_decode") and params.get(DISCARDS_OUTPUT):
-        sampling_params.detokenize = False  # vLLM 0.32 decodes the whole prompt to find the first token's text.
-        sampling_params.stop = []  # The engine core refuses stop strings without a detokenizer.
+        # Skip detokenization, for which vLLM 0.32 would decode the whole prompt to find the first token's text.
+        sampling_params.detokenize = False
+        sampling_params.stop = []  # Clear the stop strings, which the engine core refuses when detokenization is off.
         _drop_echoes(find_api_request())
     return original(prompt, sampling_params, *args, **options)
 

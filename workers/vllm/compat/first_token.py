@@ -66,7 +66,7 @@ def describe_sampler(engine: VllmConfig, request: Request) -> list[object]:
     from vllm import __version__
 
     traits: list[object] = [__version__, sorted(getattr(engine.model_config, "masked_token_ids", None) or ())]
-    # The reasoning state matters, because a grammar applies only after the reasoning ends.
+    # Include the reasoning state, because it decides whether the grammar already constrains the first token.
     if (structured := request.structured_output_request) is not None:
         traits += [engine.structured_outputs_config, structured.reasoning_ended, structured.reasoning_parser_kwargs]
     if getattr(request.sampling_params, "thinking_token_budget", None) is not None:
@@ -88,11 +88,12 @@ def emit_token(scheduler: Any, outputs: dict[int, Any], req_id: str, token: int,
     request = scheduler.requests[req_id]
     request.append_output_token_ids(token)
     if (status := _find_final_status(scheduler, request, token)) is not None:
-        # vLLM caches loaded blocks when their request starts to run, which this request never will.
+        # Add the loaded blocks to the prefix cache here. vLLM does so when a request starts to run, but this request has ended
+        # with its first token.
         scheduler.kv_cache_manager.cache_blocks(request, request.num_computed_tokens)
         scheduler.finish_requests(req_id, status)
     of_client = outputs.setdefault(request.client_index, EngineCoreOutputs())
-    if request.events:  # vLLM's metrics assume that the SCHEDULED event precedes the first token.
+    if request.events:  # Record a SCHEDULED event, because vLLM's metrics assume that one precedes the first token.
         request.record_event(EngineCoreEventType.SCHEDULED, of_client.timestamp)
     output = EngineCoreOutput(
         req_id,
@@ -175,7 +176,7 @@ def _read_tokens(output: Any) -> dict[str, int]:
 
 
 class LegacyBatch:
-    """Gives new requests their first token in the V1 model runner, which assumes that they have no output."""
+    """Adds the prefill instance's first token to new requests in the V1 model runner, which assumes they have no output."""
 
     def __init__(self, runner: Any) -> None:
         self._runner = runner

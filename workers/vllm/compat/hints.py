@@ -17,8 +17,8 @@ _MAX_SECONDS = 365 * 86400.0
 def read_retention_seconds(request: Request) -> float:
     """Return the longest time for which the request's hints ask to keep its prefix, or 0. Malformed hints are ignored.
 
-    The hints are ``retention_seconds`` in ``kv_transfer_params``, and ``cpu.retain`` actions in ``kv_hints``. A ``session_id``
-    counts only if there is neither, nor a ``cpu.release``.
+    The hints are ``retention_seconds`` in ``kv_transfer_params``, and the ``cpu.retain`` and ``cpu.release`` actions in
+    ``kv_hints``. A request that has none of them but has a ``session_id`` gets the default retention time.
     """
     params = request.kv_transfer_params
     given = _read_seconds(params.get("retention_seconds")) if isinstance(params, Mapping) else None
@@ -27,7 +27,7 @@ def read_retention_seconds(request: Request) -> float:
 
 
 def _read_leases(envelope: Any) -> dict[str, float]:
-    """Return the seconds by lease ID that a ``KvHintsEnvelope`` asks for, with 0 for the leases that it releases."""
+    """Return the retention time in seconds of each lease in vLLM's ``KvHintsEnvelope``, with 0 for a lease that it ends."""
     leases: dict[str, float] = {}
     try:
         for action in envelope.actions if envelope and envelope.protocol_version == "0.1" else ():

@@ -30,7 +30,10 @@ def get_copied_label(worker: Any) -> str:
 
 
 def _find_attributes(worker: Any) -> Any:
-    """Return the dictionary that vLLM sets as attributes on each copy of this worker's model, or None."""
+    """Return the attributes that vLLM's ``model_share`` sets on the model of each peer that copies this worker's weights.
+
+    The result is None if the worker does not share its weights.
+    """
     found = worker
     for name in ("model_share_engine", "seed", "state", "attrs"):
         found = getattr(found, name, None)

@@ -1,4 +1,7 @@
-"""Makes vLLM's engine loop block where it would spin. These patches only save CPU, so they are skipped if a name is missing."""
+"""Patches vLLM's engine loop to block where it would spin.
+
+The patches only save CPU, so each is skipped if vLLM lacks an attribute that it needs.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ __all__ = ["IdleAffinity", "StepReaders", "pause_between_steps"]
 class StepReaders:
     """This process's ends of the shared-memory queues between vLLM's engine core and its workers.
 
-    A reader spins for a second after each message, so it never stops while the engine runs empty steps. Call the methods
-    from within a step.
+    A queue's reader spins for a second after each message, so it never stops spinning while the engine runs empty steps. Call the
+    methods from within a step, because they find the queues through the call stack.
     """
 
     def __init__(self) -> None:
@@ -70,12 +73,13 @@ class IdleAffinity:
             self._original = None
 
     def _set_affinity(self, cores: set[int]) -> None:
-        with suppress(OSError):  # The cpuset has changed, and the kernel has already moved the thread.
+        # Ignore a failure. It means that the process's cpuset has changed, and the kernel has already moved the thread.
+        with suppress(OSError):
             os.sched_setaffinity(0, cores)
 
 
 def is_worker_process() -> bool:
-    """Return whether the calling rank has its own worker process, which polls for steps, or shares the scheduler's thread."""
+    """Return True if the calling rank runs in its own worker process, and False if it shares the scheduler's thread."""
     return find_on_stack("WorkerProc") is not None
 
 
@@ -86,7 +90,7 @@ def pause_between_steps(take_pause: Callable[[], float]) -> None:
         if core is not None:
             report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks EngineCoreProc._process_input_queue or its queue")
         return
-    # A data-parallel engine must not pause, because its steps may be collective.
+    # A data-parallel engine must not pause, because the other engines may wait for it in collective operations.
     if core.vllm_config.parallel_config.data_parallel_size > 1:
         return
     inputs = core.input_queue
@@ -120,7 +124,8 @@ def _find_queues() -> list[Any]:
 def _block(condition: Any, timeout_ms: float | None = None) -> None:
     """Block until the queue's writer sends a notification.
 
-    ZeroMQ can drop a notification that closely follows another, so the wait is limited to the age of the last message.
+    ZeroMQ can drop a notification that closely follows another. The timeout is therefore the time since the last message, so that
+    a dropped notification causes only a short delay.
     """
     age_ms = 1e3 * (time.monotonic() - condition.last_read)
     type(condition).wait(condition, math.ceil(max(0, age_ms if timeout_ms is None else min(age_ms, timeout_ms))))

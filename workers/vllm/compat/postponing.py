@@ -1,8 +1,8 @@
 """Makes vLLM's scheduler keep a request waiting whenever ``get_num_new_matched_tokens`` returns None.
 
 The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. vLLM
-ignores the answer for a request that may not load external KV: one with prompt logprobs, or from 0.36 on one whose load has
-failed. Such a request therefore looks like any other until the step has been scheduled without it.
+ignores the None for a request that may not load external KV: one with prompt logprobs, or from 0.36 on one whose load has failed.
+This module therefore lifts that restriction from the request until the step has been scheduled without it.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ _UNRESTRICTED = {"has_failed_kv_load": False, "prefix_cache_hit_limit": None}
 
 
 class PostponedRequests:
-    """The postponed requests whose ``skip_reading_external_kv`` is cleared while one step is scheduled.
+    """Clears ``skip_reading_external_kv`` on requests that the connector postpones, while vLLM schedules one step.
 
-    These requests must not become part of that step.
+    vLLM would otherwise schedule them anyway. The caller must keep postponing them in that step, because they may not load KV.
     """
 
     def __init__(self) -> None:

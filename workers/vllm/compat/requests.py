@@ -43,7 +43,10 @@ def get_first_sample_id(request: Request) -> str:
 
 
 def get_sample_id(request: Request, index: int) -> str:
-    """Return the ID of one of a request's samples. The API server serves ``n`` above 1 with requests named INDEX_PARENT."""
+    """Return the request ID of sample ``index`` of the same prompt.
+
+    With ``n`` above 1, vLLM's API server creates one request per sample, with the ID ``{index}_{parent ID}``.
+    """
     return re.sub(r"^[0-9]+_", f"{index}_", request.request_id)
 
 
@@ -81,14 +84,18 @@ def rehash_blocks(request: Request) -> None:
 def disable_cascade_attention(step: Step) -> None:
     """Turn off cascade attention for a step.
 
-    vLLM derives the common prefix from the blocks' reference counts, which the connector raises while it holds blocks.
+    vLLM derives the batch's common prefix from the blocks' reference counts. The connector's extra references on blocks would
+    make that prefix wrong.
     """
     if hasattr(step, "num_common_prefix_blocks"):
         step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
 
 
 def may_load_in_step(step: Step, *, has_siblings: bool) -> bool:
-    """Return whether a connector may load KV while a step runs. If vLLM does not say, any other connector might."""
+    """Return whether any connector may load KV synchronously during a step.
+
+    If this vLLM release does not report that, the result is True whenever the engine has other connectors.
+    """
     return bool(getattr(step, "has_sync_kv_loads", has_siblings))
 
 
@@ -122,14 +129,16 @@ def has_plain_prompt(request: Request) -> bool:
         and request.prompt_embeds is None
         and not request.mm_features
         and request.lora_request is None
-        and "prefix_lm_len" not in (extra_args or ())  # A prefix LM attends in both directions within its prefix.
+        # A prefix LM attends in both directions within its prefix, so its KV also depends on the prefix's length.
+        and "prefix_lm_len" not in (extra_args or ())
     )
 
 
 def can_store(request: Request) -> bool:
-    """Return False if a prefix's KV depends on later tokens, or on an adapter whose weights were passed in memory.
+    """Return whether a request may use the KV store.
 
-    An audit's recomputations bypass the store too.
+    It may not if a prefix's KV depends on later tokens, if its LoRA adapter's weights were passed in memory, or if a router sent
+    it to recompute KV for an audit.
     """
     if (order := read_order(request.kv_transfer_params)) and order.action.is_background:
         return False
@@ -139,7 +148,10 @@ def can_store(request: Request) -> bool:
 
 
 def mark_junction(request: Request, num_tokens: int) -> None:
-    """Have vLLM save the recurrent state after ``num_tokens`` tokens, as it does where a prompt leaves its own prefix cache."""
+    """Have vLLM save the recurrent state after ``num_tokens`` tokens.
+
+    This sets the field with which vLLM marks the point where a prompt diverges from a cached prefix.
+    """
     if hasattr(request, "shared_prefix_boundary"):
         request.shared_prefix_boundary = max(request.shared_prefix_boundary, num_tokens)
 

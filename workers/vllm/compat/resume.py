@@ -97,7 +97,7 @@ def restore_outputs(request: Request, tokens: list[int]) -> None:
 def can_extend_prompt(engine: VllmConfig, request: Request) -> bool:
     """Return whether output tokens get the same KV when they are appended to the prompt.
 
-    They do not under R-SWA, where only prompt tokens stay visible outside the sliding window.
+    They do not in a model with ``rswa_window``, which attends to the whole prompt but only to a sliding window of the output.
     """
     return request.prompt_embeds is None and not getattr(engine.model_config, "rswa_window", None)
 
@@ -122,12 +122,12 @@ def advance_grammar(manager: Any, request: Request) -> bool:
 
 
 def is_streamed(params: Any) -> bool:
-    """Return whether the results for some ``SamplingParams`` are deltas."""
+    """Return whether a request with these ``SamplingParams`` streams, so that each result has only the new tokens."""
     return bool(params.output_kind.name == "DELTA")
 
 
 def set_transfer_params(request: Any, edit: Callable[[dict[str, Any]], object], *, has_prompt_logprobs: bool = False) -> None:
-    """Edit the ``kv_transfer_params`` of an ``EngineCoreRequest``, whose samples may share their ``SamplingParams``."""
+    """Edit an ``EngineCoreRequest``'s ``kv_transfer_params`` in a copy of its ``SamplingParams``, which samples may share."""
     params = request.sampling_params = copy.copy(request.sampling_params)
     params.extra_args = extra_args = dict(params.extra_args or {})
     extra_args["kv_transfer_params"] = transfer = dict(extra_args.get("kv_transfer_params") or {})
@@ -137,7 +137,7 @@ def set_transfer_params(request: Any, edit: Callable[[dict[str, Any]], object], 
 
 
 def add_extra_args(request: Any, values: dict[str, Any]) -> None:
-    """Add to the ``extra_args`` of an ``EngineCoreRequest``, whose samples may share their ``SamplingParams``."""
+    """Add to an ``EngineCoreRequest``'s ``extra_args`` in a copy of its ``SamplingParams``, which samples may share."""
     params = request.sampling_params = copy.copy(request.sampling_params)
     params.extra_args = (params.extra_args or {}) | values
 
@@ -151,8 +151,9 @@ def find_api_request() -> Any:
 def build_discarded(request: Any, *, owns_handoff: bool) -> Any:
     """Return the request to send to the engine in place of one that will not run, or None if the engine needs none.
 
-    The API server sends each image only once, and has already noted these as sent. The engine caches them and aborts the returned
-    request, which also releases the KV that a prefill instance keeps for it.
+    The API server sends each image to the engine only once, and has already recorded this request's images as sent. The
+    substitute delivers them to the engine's cache and is aborted at once. The abort also frees any KV that a prefill instance
+    keeps for the request.
     """
     from vllm import SamplingParams
 
@@ -177,7 +178,10 @@ def forget_media(client: Any, prompt: Any) -> None:
 
 
 def build_refusal(difference: str) -> Exception:
-    """Return the error that ends a request which cannot resume here. Only ``MESSAGES_LOGGERS`` log a traceback for its class."""
+    """Return the error that ends a request which cannot resume on this instance because of the mismatch ``difference``.
+
+    It is a ``GenerationError``, for which vLLM logs no traceback except in its Anthropic Messages API.
+    """
     from vllm.exceptions import GenerationError
 
     error: Exception = GenerationError(f"the response cannot continue on this instance, which differs in: {difference}")
@@ -186,7 +190,10 @@ def build_refusal(difference: str) -> Exception:
 
 
 def find_refusal(error: Exception) -> str | None:
-    """Return why a resumed request was refused, if ``error`` is from :func:`build_refusal`. Older vLLM releases wrap it."""
+    """Return the reason in an error that refuses to resume a request, or None for any other error.
+
+    The error's cause is checked too, because older vLLM releases wrap the error.
+    """
     return getattr(error, REFUSAL_KEY, None) or getattr(error.__cause__, REFUSAL_KEY, None)
 
 
@@ -199,7 +206,8 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
         logprobs.logprobs.append(_build_logprobs(position))
     if output.prompt_logprobs is not None:
         logprobs.prompt_logprobs = [*map(_build_logprobs, output.prompt_logprobs)]
-    # The detokenizer finds a stop string itself. It would skip the last token if the engine had reported the stop.
+    # Replay an output that ended at a stop string without its finish reason. The detokenizer finds the string itself, and would
+    # skip the last token if it were given the reason.
     has_stop_string = output.finish_reason == "stop" and isinstance(output.stop_reason, str)
     finish_reason = FinishReason[output.finish_reason.upper()] if output.finish_reason and not has_stop_string else None
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)
@@ -210,7 +218,7 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
     is_traced = processor.tracing_enabled
     processor.tracing_enabled = False
     stream_interval = state.stream_interval
-    # The replayed output must stay one result, even if the original instance had another stream interval.
+    # Use a stream interval of 1, so that each replayed output yields one result whatever the original instance's interval was.
     state.stream_interval = 1
     try:
         return next(iter(processor.process_outputs([produced]).request_outputs), None)
@@ -250,7 +258,10 @@ def read_logprobs(positions: Sequence[Any] | None) -> list[Logprobs] | None:
 
 
 def describe_error(error: Exception) -> tuple[int, str]:
-    """Return the HTTP status and the message for an exception of ``generate``. Unknown errors could quote the request."""
+    """Return the HTTP status and the message for an exception of ``generate``.
+
+    For an unknown error the message is only its class name, because its text could quote the request.
+    """
     from vllm.exceptions import VLLMClientError
     from vllm.v1.engine.exceptions import EngineDeadError
 
@@ -269,7 +280,7 @@ def _find_core_obstacle(engine: VllmConfig) -> str | None:
 
 
 def find_setting_obstacle(engine: VllmConfig) -> str | None:
-    """Return why no release could resume streams with this model and these settings, or None."""
+    """Return why the engine's model or settings rule out resuming streams in any vLLM release, or None if they do not."""
     model = engine.model_config
     if not getattr(engine, "use_v2_model_runner", True):
         return "the V1 model runner takes no output with a new request"

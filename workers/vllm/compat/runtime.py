@@ -83,7 +83,7 @@ def get_host_address() -> str:
     """Return the IP address by which vLLM knows this host."""
     from vllm.utils.network_utils import get_ip
 
-    # On a host with several networks, get_ip() may name one that the other nodes of a Ray cluster cannot reach.
+    # Prefer Ray's address. On a host with several networks, get_ip() may return one that other Ray nodes cannot reach.
     if not os.environ.get("VLLM_HOST_IP") and (ray := sys.modules.get("ray")) and ray.is_initialized():
         return str(ray.util.get_node_ip_address())
     return str(get_ip())
@@ -103,7 +103,9 @@ def find_on_stack(class_name: str) -> Any:
 
 
 def find_caller(kind: type | str) -> Any:
-    """Like :func:`find_on_stack`, for a class or its name. Raises ConfigError if no such object is on the stack.
+    """Return the innermost ``self`` on the call stack that is of the class ``kind``, given as a type or a name.
+
+    Raises ConfigError if there is none.
 
     vLLM gives a connector no reference to its worker or model, but the worker is what calls the connector.
     """
@@ -125,15 +127,15 @@ def find_parent_config() -> Any:
 
 
 def find_handoff_sibling(parent: Any) -> str | None:
-    """Return the name of another child that transfers KV from prefill to decode instances, if there is one."""
+    """Return the name of another connector in the MultiConnector that hands off KV from prefill to decode, or None."""
     return find_handoff_child(parent.kv_connector_extra_config) if parent else None
 
 
 def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
     """Make the scheduler that is being created keep ``count_blocks()`` more blocks free when it admits a load.
 
-    vLLM reserves what earlier loads need to run, but miscounts the blocks that have left a sliding window. A cache full of such
-    loads would be a deadlock, because only running requests can be preempted.
+    vLLM reserves the blocks that requests with loaded KV need to start running, but miscounts the blocks that have left a sliding
+    window. If such waiting requests filled the cache, the engine would deadlock, because only running requests can be preempted.
     """
     if hasattr(scheduler := find_on_stack("Scheduler"), "_inflight_prefill_reserved_blocks"):
         intercept(scheduler, "_inflight_prefill_reserved_blocks", lambda original: original() + count_blocks())
@@ -153,9 +155,10 @@ def watch_fenced_steps() -> Callable[[], bool]:
 
 
 def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **handlers: Handler) -> None:
-    """Wrap the methods of a worker and its model that change weights or unmap them. ``check.py`` says which must exist.
+    """Wrap the methods of a worker and its model that change or unmap weights. Missing worker methods are skipped.
 
-    ``handlers`` are named after the worker's methods. ``run_unobserved`` gets those that may write to parameters directly.
+    Each of ``handlers`` wraps the worker method of the same name, and ``load`` wraps the model's ``load_weights``.
+    ``run_unobserved`` wraps the worker methods that may write to parameters without calling ``load_weights``.
     """
     for method, handler in (dict.fromkeys(_list_unobserved(worker.vllm_config), run_unobserved) | handlers).items():
         if hasattr(worker, method):
@@ -183,7 +186,8 @@ def watch_unmapping(worker: Any, prepare: Callable[[], None]) -> None:
 def fail_calls_on_exit(client: Any) -> None:
     """Make the API server's pending calls to its engine core raise once that has exited. ``client`` is the ``AsyncMPClient``.
 
-    vLLM never completes them, and the server cannot exit while a handler waits. Routers poll routes that make such calls.
+    vLLM never completes those calls, and the server cannot exit while an HTTP handler waits for one. That would be common,
+    because routers poll routes that make such calls.
     """
 
     async def call(original: Handler, /, *args: Any, **kwargs: Any) -> Any:

@@ -9,7 +9,10 @@ import msgspec
 
 
 class _Sampling(msgspec.Struct):
-    """The sampling settings that a resumed request carries along. Peers of other releases compare these field names."""
+    """The sampling settings that a resumed request takes from its previous instance.
+
+    Do not rename the fields, because instances of other kvferry releases compare them by name.
+    """
 
     temperature: float
     top_p: float

@@ -102,9 +102,10 @@ class Queues:
                 queue.remove_requests(requests)
 
     def put_first(self, request: Request, leader: Request) -> None:
-        """Put a removed request at the head of the queues, or under the priority policy just ahead of ``leader``.
+        """Put a dequeued request at the head of vLLM's waiting queue, or with priority scheduling just ahead of ``leader``.
 
-        It overtakes requests that hold blocks only while ``leader`` runs, or it could wait for their blocks forever.
+        ``leader`` is the moving request whose KV ``request`` hands off. ``request`` overtakes waiting requests that already hold
+        blocks only while ``leader`` is running. Otherwise it could block them while waiting forever for their blocks.
         """
         request.priority = leader.priority
         request.arrival_time = math.nextafter(leader.arrival_time, -math.inf)
@@ -121,7 +122,8 @@ class Queues:
     def cache_tail(self, request: Request) -> None:
         """Put a running request's latest recurrent state and sliding window into the prefix cache.
 
-        By default, vLLM caches that state only when the request ends, and a window only at the end of the prompt.
+        A hand-off of the running request needs them there. By default, vLLM caches the state only when the request ends, and a
+        window only at the end of the prompt.
         """
         if not is_running(request):
             return
@@ -134,7 +136,7 @@ class Queues:
 
 
 def _cache_window(manager: Any, request: Request) -> None:
-    """Add a request's full output blocks to the prefix cache, if vLLM has skipped them and they are still in the window."""
+    """Add the full blocks of a request's output that are still in its sliding window to the prefix cache, if vLLM has not."""
     blocks = manager.req_to_blocks[request.request_id]
     start = request.num_prompt_tokens // manager.block_size
     num_written = (request.num_tokens - 1) // manager.block_size

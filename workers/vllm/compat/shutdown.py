@@ -1,7 +1,7 @@
 """Delays SIGTERM in each of vLLM's processes while routers still need the instance.
 
-To *guard* a process is to make its SIGTERM wait for the :mod:`~kvferry.workers.shutdown_gate`. That takes patches, because vLLM
-has no hook that runs before it stops.
+To *guard* a process is to defer its SIGTERM until the :mod:`~kvferry.workers.shutdown_gate` opens, which it does once routers no
+longer need the instance. That takes patches, because vLLM has no hook that runs before it stops.
 """
 
 from __future__ import annotations
@@ -26,14 +26,18 @@ _COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinato
 _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
 # The name of the engine core's added method that reports pending hand-offs. The API server calls it by this name.
 _HAS_HANDOFFS = "kvferry_has_handoffs"
-# An engine core responds between two steps. If it takes longer than this while it runs no router's request, it counts as hung.
+# How long a stopping API server waits for an engine core to say whether it has pending hand-offs. A core responds between two
+# steps and runs no router's request by then, so a slower one counts as hung.
 _CORE_SECONDS = 10.0
 
 _coordinator_mains: list[Callable[..., None]] = []
 
 
 def guard_launchers() -> None:
-    """Have the first process of ``vllm serve`` create the shutdown gate before it starts the others."""
+    """Patch the launchers of ``vllm serve`` to create the shutdown gate before they start child processes.
+
+    While the gate is closed, all of the instance's processes defer SIGTERM.
+    """
     single = sys.modules.get("vllm.entrypoints.launchers.api_server.entry")
     if hasattr(single, "setup_server"):
         intercept(single, "setup_server", _set_up_single_server)
@@ -43,13 +47,17 @@ def guard_launchers() -> None:
     supervisor = getattr(sys.modules.get("vllm.entrypoints.launchers.dp_supervisor"), "DPSupervisor", None)
     if hasattr(supervisor, "_start_children"):
         intercept(supervisor, "_start_children", _start_supervised_servers)
-    # Apply the patch again in a spawned worker process, which inherits none from its parent.
+    # A spawned worker inherits no patches, so it must again protect its expert load balancer's process from SIGTERM.
     if multiprocessing.parent_process() is not None and find_gate() is not None:
         _guard_planner()
 
 
 def guard_api_server(num_servers: int) -> ShutdownGate:
-    """Delay this API server's SIGTERM, and close the shutdown gate. Call this after vLLM has installed its signal handlers."""
+    """Delay this API server's SIGTERM, and return the shutdown gate after closing it.
+
+    While the gate is closed, all of the instance's processes defer SIGTERM. Call this after vLLM has installed its signal
+    handlers.
+    """
     gate = _ensure_gate()
     if num_servers > 1 and gate.owner == os.getpid():
         report_off(_FEATURE, "kvferry cannot delay the process that has started the API servers")
@@ -69,7 +77,8 @@ def guard_engine_core() -> None:
         return any(request.is_finished() for request in core.scheduler.requests.values())
 
     def run(original: Callable[[], None]) -> None:
-        _guard_child()  # Some releases install their signal handlers only after they have created the core.
+        # Defer SIGTERM only now, because some vLLM releases install their signal handlers after they have created the core.
+        _guard_child()
         original()
 
     setattr(core, _HAS_HANDOFFS, has_kept_requests)
@@ -91,7 +100,7 @@ async def has_handoffs(client: Any) -> bool:
     if not hasattr(cores, "_call_utility_async"):
         return False
     calls = [cores._call_utility_async(_HAS_HANDOFFS, engine=engine) for engine in cores.core_engines]
-    # vLLM logs an error if the result arrives for a call that was cancelled, and `wait` cancels nothing.
+    # Time out with `asyncio.wait`, which does not cancel the calls. vLLM logs an error if a cancelled call gets a result.
     answers = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.wait([answers], timeout=_CORE_SECONDS)
     return answers.done() and True in answers.result()
@@ -103,13 +112,16 @@ def ends_requests_at_shutdown(client: Any) -> bool:
 
 
 def _ensure_gate() -> ShutdownGate:
-    """Return the shutdown gate of this API server or of its parent, after creating one if neither has."""
+    """Return the shutdown gate that this API server or its parent has created, or else create one.
+
+    While the gate is closed, all of the instance's processes defer SIGTERM.
+    """
     gate = find_gate()
     return gate if gate is not None and gate.owner in (os.getpid(), os.getppid()) else create_gate()
 
 
 def _guard_child() -> None:
-    # Ray actors are not guarded, because they get no signals from a terminal and may be scaled down.
+    # SIGTERM is not delayed in Ray actors, because they get no signals from a terminal and must stop when scaled down.
     is_ray_actor = multiprocessing.parent_process() is None
     if not is_ray_actor and (gate := find_gate()) is not None:
         gate.guard_process()
@@ -144,7 +156,7 @@ def _start_supervised_servers(original: Callable[..., None], /, supervisor: Any)
 
 
 def _guard_coordinator() -> None:
-    """Wrap the main function of the data-parallel coordinator, whose process loads no plug-ins."""
+    """Delay SIGTERM in the data-parallel coordinator by wrapping its main function, as its process loads no plug-ins."""
     if check_needs(_FEATURE, [_COORDINATOR]):
         from vllm.v1.engine.coordinator import DPCoordinatorProc
 
@@ -156,13 +168,16 @@ def _run_coordinator(*args: Any, **kwargs: Any) -> None:
     from vllm.v1.engine.coordinator import DPCoordinatorProc
 
     _guard_child()
-    # A spawned process has imported vLLM again, and a forked one has inherited the patch.
+    # Find vLLM's unpatched function. A forked process has inherited the saved one, and a spawned one has imported it afresh.
     original = _coordinator_mains[0] if _coordinator_mains else DPCoordinatorProc.run_coordinator
     original(*args, **kwargs)
 
 
 def _guard_planner() -> None:
-    """Start the process that plans the placement of experts with SIGTERM blocked. It ends when its worker closes a pipe."""
+    """Make vLLM start its expert load balancer's (EPLB) process with SIGTERM blocked, so that it survives a drain.
+
+    The process still exits when its worker closes their pipe.
+    """
     if find_missing([_PLANNER]):
         return
     from vllm.distributed.eplb.policy_process import EplbPolicyProcess

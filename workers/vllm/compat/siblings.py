@@ -13,7 +13,8 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector"
-# These modules are not searched, because they mention the hand-off parameters on behalf of every connector.
+# The search of a connector's code for hand-off parameters skips these vLLM modules. All connectors share them, so a match there
+# would say nothing about one connector.
 _SHARED_MODULES = (f"{_CONNECTORS}.v1.base", f"{_CONNECTORS}.utils")
 _ROLES = frozenset({"do_remote_prefill", "do_remote_decode"})
 _PEER_FIELDS = frozenset({"remote_engine_id", "remote_block_ids", "remote_request_id", "remote_host", "transfer_id"})
@@ -38,10 +39,11 @@ def find_handoff_child(settings: Mapping[str, Any]) -> str | None:
 
 @cache
 def hands_off(connector: type) -> bool:
-    """Return whether a connector class, other than kvferry's, takes part in the protocol of ``kv_transfer_params``.
+    """Return whether a connector class, other than kvferry's, hands off KV through ``kv_transfer_params``.
 
-    It does if it tells vLLM that all its loads come from a peer, if it handles ``do_remote_prefill`` where it builds a response,
-    or if it uses both a request's role and its peer. A cache may read only the role, to skip such requests.
+    It does if it declares P2P as its cache hit source, if its ``request_finished`` mentions ``do_remote_prefill``, or if its code
+    mentions both a ``do_remote_*`` flag and a field that names the peer, such as ``remote_engine_id``. A flag alone is not
+    enough, because an offloading connector may read it only to skip hand-off requests.
     """
     if any(base.__module__ == "kvferry.workers.vllm.connector" for base in connector.__mro__):
         return False
@@ -63,7 +65,7 @@ def _load_class(child: Mapping[str, Any]) -> type | None:
 
         connector: type = KVConnectorFactory.get_connector_class(KVTransferConfig(**{"kv_role": "kv_both", **child}))
     except (ImportError, AttributeError, ValueError):
-        # The engine reports an invalid connector class when it creates the connector.
+        # Ignore a connector class that cannot be loaded, because vLLM reports the error when it creates the connector.
         return None
     return connector
 
@@ -83,7 +85,8 @@ def _list_functions(connector: type) -> Iterator[FunctionType]:
         seen.add(value)
         if value.__module__ in _SHARED_MODULES or not f"{value.__module__}.".startswith(prefixes):
             continue
-        pending += vars(value).values()  # The attributes of a decorated function include the function that it wraps.
+        # Search the attributes too, which are a class's methods or the function that a decorator wraps.
+        pending += vars(value).values()
         if isinstance(value, type):
             pending += value.__bases__
         else:

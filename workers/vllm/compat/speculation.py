@@ -8,7 +8,7 @@ from kvferry.workers.vllm.compat.types import Request, VllmConfig
 
 
 def count_lookahead(engine: VllmConfig) -> int:
-    """Return the number of later tokens on which a token's KV depends."""
+    """Return the number of later tokens on which an EAGLE or MTP drafter's KV for a token depends, or 0 without one."""
     if hasattr(engine, "num_hash_lookahead_tokens"):
         return int(engine.num_hash_lookahead_tokens)
     config = engine.speculative_config
@@ -21,7 +21,10 @@ def count_lookahead(engine: VllmConfig) -> int:
 
 
 def force_token(request: Request, token: int) -> None:
-    """Make a prefill whose output is discarded sample ``token``, unless it has a grammar, which would then fail the request."""
+    """Force a prefill request, whose output is discarded, to sample ``token``.
+
+    A request with a grammar is left unchanged, because the grammar could reject the token and fail the request.
+    """
     if request.use_structured_output:
         return
     # Edit a copy of the SamplingParams, because the samples of one request may share them.

@@ -35,11 +35,14 @@ class Sampled(msgspec.Struct, frozen=True):
 
 
 NO_TOKEN = msgspec.msgpack.encode(None)
-"""The metadata of a prefill without a usable token. It is not empty, because the sidecar waits for metadata."""
+"""The hand-off metadata that says that a prefill has no usable first token.
+
+It is an encoded None, because the sidecar keeps the hand-off open until it gets non-empty metadata.
+"""
 
 
 class StepTokens(NamedTuple):
-    """The scheduler's message to the ranks. Both fields are indexed by request.
+    """The scheduler's message to the ranks about one step's first tokens. Both fields are keyed by request ID.
 
     Attributes:
         settings: The digests of the sampling settings of the prefills whose tokens this step samples.
@@ -55,7 +58,7 @@ def encode(sampled: Sampled) -> bytes:
 
 
 def decode(metadata: bytes, vocab_size: int) -> Sampled | None:
-    """Return None unless a peer's ``metadata`` has a valid token."""
+    """Return the first token in a hand-off's ``metadata``, or None if it is missing, malformed or not in the vocabulary."""
     try:
         sampled = msgspec.msgpack.decode(metadata, type=Sampled)
     except (msgspec.DecodeError, UnicodeDecodeError):

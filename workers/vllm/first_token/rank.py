@@ -48,7 +48,7 @@ class RankTokens:
             self._batch.expect(tokens.adopted)
 
     def begin_step(self, tokens: StepTokens | None, senders: Senders) -> None:
-        """Start a step that completes the prefills in ``senders``."""
+        """Prepare to send the first tokens that this step samples. ``senders`` has a send function for each prefill."""
         # If the previous step sampled nothing, its hand-offs still wait, and are ended without a token.
         _send_tokens(self._senders, {}, {})
         self._senders = senders

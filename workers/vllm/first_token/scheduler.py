@@ -27,7 +27,10 @@ from kvferry.workers.vllm.resume.core import ResumedRequests
 
 @dataclass(slots=True)
 class _Candidate:
-    """A request whose load may bring its first token. ``weights`` identifies the engine's weights when the load was planned."""
+    """A decode request whose hand-off may include the first token that the prefill instance sampled.
+
+    ``weights`` identifies this engine's weights when the hand-off was planned.
+    """
 
     request: Request
     settings: str
@@ -76,7 +79,10 @@ class FirstTokens:
                 candidate.received = each
 
     def end_loads(self, output: ConnectorOutput) -> None:
-        """Decide whether to use the first token of each load that has ended. Call this after applying the ranks' reports."""
+        """Decide, for each hand-off that has ended, whether to use the prefill instance's first token.
+
+        Apply the ranks' reports first, because they carry the tokens and any change of weights.
+        """
         for req_id in output.finished_recving or ():
             if (candidate := self._candidates.pop(req_id, None)) is None:
                 continue

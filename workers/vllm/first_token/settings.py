@@ -1,6 +1,7 @@
 """Decides whether two instances would draw a request's first token from the same distribution, given the same logits.
 
-No decision depends on the token's value. Sampling only some tokens again, such as stop tokens, would make them rarer.
+The decision never depends on which token was sampled. If the decode instance resampled only certain tokens, such as stop tokens,
+those would become rarer than they should be.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
 from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
-# The fields of ``SamplingParams`` that cannot change the first token of a request that passes ``find_obstacle``. All others are
-# compared, including those that a later vLLM adds.
+# The fields of ``SamplingParams`` that may differ between the prefill and decode instances, because they cannot change a first
+# token that is handed off. All other fields must match, including those that a later vLLM adds.
 _IGNORED = frozenset(
     {"n", "seed", "max_tokens", "repetition_detection", "skip_clone", "skip_reading_prefix_cache"}
     | {"stop", "include_stop_str_in_output", "output_text_buffer_length", "output_kind", "stream_interval"}
@@ -29,13 +30,15 @@ def find_obstacle(request: Request) -> TokenOutcome | None:
         return TokenOutcome.RESUMED
     if params.logprobs is not None or getattr(params, "logprob_token_ids", None):
         return TokenOutcome.LOGPROBS
-    # A seeded request would also need the state of the prefill instance's random generator.
+    # A seeded request samples locally, because it would also need the state of the prefill instance's random generator.
     if params.seed is not None and params.temperature:
         return TokenOutcome.SEED
-    if params.min_tokens:  # Routers remove min_tokens from a prefill request, which asks for only one token.
+    # The prefill instance's token ignores min_tokens, because routers remove that setting from the prefill request.
+    if params.min_tokens:
         return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
-    # Sample the first token locally for an audit without digests, whose router cannot check a token from the prefill instance.
+    # Sample the first token locally if a router audits the request without asking for exact KV hashes. Such a router cannot check
+    # a token from the prefill instance.
     if order is not None and not order.wants_digests:
         return TokenOutcome.AUDIT
     return None
@@ -47,7 +50,7 @@ def digest_settings(engine: VllmConfig, request: Request) -> str:
     extra_args = fields["extra_args"] or {}
     fields["extra_args"] = {name: value for name, value in extra_args.items() if not _is_for_connectors(name)}
     fields["stop_token_ids"] = set(fields["stop_token_ids"] or ())
-    # Only sets are sorted. The order of keys matters in a JSON schema.
+    # Sort sets for a stable digest. Dicts keep their order, because the order of a JSON schema's keys affects the output.
     ordered = {name: sorted(value) if isinstance(value, set | frozenset) else value for name, value in fields.items()}
     return hash_values(ordered, compat.describe_sampler(engine, request))
 

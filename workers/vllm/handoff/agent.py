@@ -1,8 +1,8 @@
-"""Adapts one vLLM rank to the hand-off engine.
+"""Connects one vLLM rank to the hand-off code that all engines share, in :mod:`kvferry.workers.handoff`.
 
-The engine thread calls these methods a few times per step. During steps, only split prefill and idle steps block. vLLM owns the
-blocks and keeps them until a hand-off is reported as finished, which happens once no peer can access them, or once the scheduler
-is asked to keep them allocated.
+The engine thread calls these methods a few times per step. They block only in empty steps, and in steps that compute the end of a
+prompt while its prefix arrives (split prefill). vLLM keeps a request's blocks until its hand-off is reported as finished. The
+rank reports that once no peer can access the blocks, or once it has asked the scheduler to keep them allocated.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ if TYPE_CHECKING:
 
 __all__ = ["FinishedTransfers", "StoreRequest", "TransferAgent"]
 
-# An engine that only waits for KV runs empty steps in a busy loop and takes CPU from prefill. Sleeping in them also delays new
-# requests, so the sleep is no longer than a short step.
+# How long an empty step waits for KV to arrive. Without the wait, the engine would spin and take CPU from prefill. The wait also
+# delays new requests, so it is no longer than a short step.
 _IDLE_STEP_SECONDS = 0.005
-# Stall timeout of split prefill, which blocks the whole step. Large models on CPUs need about a second per layer.
+# How long a step waits for the next layer of a prefix that a prefill instance is still computing (split prefill). The wait blocks
+# the whole step. Large models on CPUs need about a second per layer.
 _LAYER_SECONDS = 10.0
 
 
@@ -56,13 +57,15 @@ class TransferAgent(Runtime):
     """Sends and receives the KV of one rank, between :meth:`start` and :meth:`close`.
 
     Args:
-        worker: The rank's description, with the layout of one head shard.
-        shards: The rank's head shards.
+        worker: The role, model, fingerprint and KV layout that the rank announces to its sidecar. The layout is that of one
+            shard.
+        shards: How the rank divides its KV heads for hand-offs. There is one shard unless ``max_tp_size`` is set.
         groups: Number of layers in each KV cache group. By default, all layers form one group.
         local_rank: The rank's index among those that share its sidecar.
         wants_store: Whether to ask the sidecar for a store pool.
-        store: Which pool to share, or why the engine cannot use one.
-        topology: The rank's position. By default the engine has only the tensor parallelism of ``shards``.
+        store: The store pool to request from the sidecar, or the reason why the engine cannot use one.
+        topology: The rank's coordinates in all kinds of parallelism. By default, there is only the tensor parallelism of
+            ``shards``.
         device_cache: The KV cache, if it is on a device. ``worker`` then has the layout of its staging pool.
     """
 
@@ -97,7 +100,8 @@ class TransferAgent(Runtime):
             store.is_block_major,
         )
         self.num_requests = 0  # Each step updates this count of the engine's unfinished requests.
-        self.split: SplitWorker | None = None  # This state is created when the first split prefill starts.
+        # The rank's state for split prefill, in which the decode instance computes a prompt's end. It is created on first use.
+        self.split: SplitWorker | None = None
         memory, direct = (ArenaMemory(), None) if device_cache is None else (device_cache.memory, device_cache.direct)
         if device_cache is not None:
             device_cache.memory.slots.expects_receives = worker.role is not Role.PREFILL
@@ -114,7 +118,7 @@ class TransferAgent(Runtime):
 
     @property
     def prefix(self) -> IncomingPrefix:
-        """The prefix that arrives during a split prefill."""
+        """Tracks which layers of a prompt's prefix have arrived, while this step computes the prompt's end (split prefill)."""
         return self._start_split().prefix
 
     def change_fingerprint(self, fingerprint: Fingerprint) -> None:
@@ -123,54 +127,68 @@ class TransferAgent(Runtime):
         super().change_fingerprint(fingerprint)
 
     def begin(self, plan: StepPlan) -> None:
-        """Offer the prompts that this step starts, and withdraw or decline those that are no longer needed."""
+        """Start a step: offer the KV of its new prefills to decode instances, and withdraw the offers of aborted ones.
+
+        This also tells prefill instances which of their KV this engine no longer needs, and which they must keep longer.
+        """
         self._offers.begin(plan)
         for request in plan.failed:
             self._loads.abort(request, CancelledByCallerError("the load has failed on another rank"))
         for method, sources in ((api.DECLINE, plan.declined), (api.RENEW, plan.renewed)):
-            for source in sources:  # Each rank notifies its share of the prefill instance's sidecars.
+            # The ranks divide the prefill instance's sidecars among themselves, so that each sidecar is notified once.
+            for source in sources:
                 addresses = list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]
                 self.notify(method, source.name, addresses)
 
     def send_first_tokens(self) -> None:
-        """Make later hand-offs of whole prompts wait for their first token, which :meth:`list_token_senders` lets a step send."""
+        """Make this rank's future hand-offs of whole prompts stay open until their first sampled token has been sent too."""
         self._offers.sends_tokens = True
 
     def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
-        """Return the functions that set the metadata of the hand-offs whose prompts this step completes, by request."""
+        """Return, for each request whose prefill this step completes, a function that adds its first token to its hand-off."""
         return self._offers.list_token_senders()
 
     def abandon_prefills(self) -> None:
-        """Withdraw the unfinished prefills, and wait until no download reads their blocks."""
+        """Stop offering the KV of unfinished prefills, and wait until no device-to-host copy reads their blocks."""
         self._offers.abandon_unfinished()
 
     def load(self, loads: Collection[Load]) -> None:
         """Start receiving KV from prefill instances."""
         prefix = self.prefix if any(load.in_step for load in loads) else None
         self._loads.start(loads, prefix)
-        # Without a sidecar, abort a split prefill's load. It would wait for the next step, while this step waits for it.
+        # If the sidecar is lost, abort a load for which this step waits (split prefill). The load could end only in the next
+        # step, which would be a deadlock.
         if prefix and self.connection.is_lost:
             prefix.give_up()
 
     def note_step(self) -> None:
-        """Report that a step is about to queue its kernels. Call this after starting its loads."""
+        """Record a device event before a step queues its kernels, so that later transfers can overlap the step.
+
+        Call this after starting the step's own loads.
+        """
         self._loads.note_step()
 
     def query_split_points(self, prompts: Collection[SplitQuery]) -> None:
-        """Query prefill instances for their split points. Only rank 0 sends the queries."""
+        """Ask prefill instances how many tokens of each prompt they compute in a split prefill. Only rank 0 asks."""
         self._start_split().queries.start(() if self._topology.rank else prompts)
 
     def take_split_points(self) -> dict[RequestId, int]:
-        """Return and clear the split points received, as the number of tokens that the prefill instance computes."""
+        """Return and clear the prefill instances' answers on how many leading tokens of each request's prompt they compute."""
         return {} if self.split is None else self.split.queries.take()
 
     def wait_for_layers(self, layers: float) -> None:
-        """Block until ``layers`` layers of the split prefill's prefix have arrived, or its transfer has ended."""
+        """Block until ``layers`` layers of the split prefill's prefix have arrived, or its transfer has ended.
+
+        In a split prefill, the decode instance computes the end of a prompt while the KV of its prefix is still arriving.
+        """
         while self.split is not None and (late := self.split.prefix.wait(layers, _LAYER_SECONDS)) is not None:
             self._loads.abort(late, DeadlineExceededError(f"split prefill timed out waiting {_LAYER_SECONDS:g} s for a layer"))
 
     def take_lost(self) -> tuple[BlockId, ...]:
-        """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete."""
+        """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete.
+
+        In a split prefill, the decode instance computes the end of a prompt while the KV of its prefix is still arriving.
+        """
         if self.split is None:
             return ()
         self.wait_for_layers(inf)
@@ -178,16 +196,22 @@ class TransferAgent(Runtime):
         return lost.blocks[lost.cached_tokens // self._block_tokens :] if lost else ()
 
     def layer_written(self, group: int = 0) -> None:
-        """Report that the next layer has been computed. Only a cache with one group, in the arena, is sent layer by layer."""
+        """Report that the next layer has been computed, so that its KV can be sent.
+
+        This has an effect only if the KV cache has one group and is in the sidecar's shared memory.
+        """
         if self._is_layerwise:
             self._offers.layer_written()
 
     def end(self) -> list[Future[None]]:
-        """Report that the step has computed all layers. Return the GPU downloads that still read its blocks."""
+        """Report that the step has computed all layers. Return the device-to-host copies that still read its blocks."""
         return self._offers.end()
 
     def wait_for_loads(self) -> None:
-        """Wait briefly for a pending load or split query. Return immediately if there is none."""
+        """Wait briefly for pending KV, or for a prefill instance to say how much of a prompt it computes.
+
+        This returns immediately if neither is pending.
+        """
         queries = self.split and self.split.queries
         if (self._loads.is_pending or (queries and queries.pending)) and not (queries and queries.results):
             self._loads.wait(_IDLE_STEP_SECONDS)
@@ -212,9 +236,9 @@ class TransferAgent(Runtime):
             self.split.prefix.give_up()
 
     def _connect(self, attachment: Attachment) -> Link:
-        """Connect to a new sidecar session, and cancel the offers that were lost with the previous one.
+        """Connect to a new sidecar session, and cancel the outgoing hand-offs that were lost with the previous one.
 
-        Under concurrent dispatch, decode instances would otherwise keep waiting for those offers.
+        A decode instance that got its request while the prefill was still running would otherwise keep waiting for that KV.
         """
         link = super()._connect(attachment)
         endpoint = self.endpoint

@@ -1,8 +1,8 @@
 """Carries the checksums of vLLM's ``enable_kv_checksum`` from rank 0 of a prefill instance to rank 0 of a decode instance.
 
-vLLM computes and compares them, and puts them into the prefill response. A decode request that was dispatched concurrently lacks
-them, and they exist only one step after the KV, when its transfer may have ended. They are therefore the metadata of a second
-offer, which has no KV. That does not delay the transfer, and is the same for every path and sharding.
+vLLM computes and compares the checksums, and puts them into the prefill response. A decode request that the router sent before
+that response lacks them. They also exist only one step after the KV, when its transfer may have ended. They therefore travel as
+the metadata of a second hand-off, which has no KV. That does not delay the KV, and works with every transport and sharding.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ from kvferry.workers.vllm.metadata import Load, Prompt
 
 
 class ChecksumOffer:
-    """Offers the KV checksums of a prompt whose prefill is starting. Use it only within ``HandoffEngine.run``."""
+    """Lets a decode rank request the KV checksums of a prompt whose prefill is starting.
+
+    It is not thread-safe, so use it only in callbacks of ``HandoffEngine.run``.
+    """
 
     def __init__(self, engine: HandoffEngine, prompt: Prompt, num_shards: int) -> None:
         self._engine = engine
         name = name_shard(_name_offer(prompt.name), 0, num_shards)
-        # The offer has one placeholder block, so a reader waits until `publish` marks that block as ready.
+        # The checksums' hand-off has one placeholder block, which makes the decode rank wait until the checksums are published.
         self._out = Outgoing(Offer(new_key(), name, (1,), prompt.digest), lambda *_: None)
         engine.sender.offer(self._out)
 
@@ -40,15 +43,19 @@ class ChecksumOffer:
         self._engine.sender.withdraw(self._out)
 
     def withdraw_after(self, seconds: float) -> None:
-        """Withdraw the offer after ``seconds``. A decode instance that has the checksums, or ignores them, never requests it."""
+        """Stop offering the checksums after ``seconds``.
+
+        The timeout is needed because a decode instance that already has the checksums, or ignores them, never requests them.
+        """
         loop = self._engine.loop
         loop.call_soon_threadsafe(loop.call_later, seconds, self._engine.run, self.withdraw)
 
 
 def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], None]) -> Incoming:
-    """Return a load whose ``metadata`` will be the checksums of ``load``.
+    """Return a transfer without KV that fetches the prefill instance's checksums for ``load`` into its ``metadata``.
 
-    Start it once the KV has arrived. The offer then exists, so a prefill instance that makes none can refuse at once.
+    Start it once the KV has arrived. A prefill instance that computes checksums has announced them by then, so one that has not
+    can refuse at once.
     """
     source = load.source
     request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)

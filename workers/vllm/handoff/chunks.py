@@ -3,12 +3,14 @@
 vLLM frees the blocks of an aborted or preempted request at once, and may zero them before a rank learns of it. The scheduler
 therefore takes its own references, called a hold, until every rank has released them.
 
-Readers can request a prompt's finished blocks from its first step on, but these are all held only from its last step on.
-Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each group's last
-block waits for the last step: if the prefill is abandoned earlier, no load can complete, whatever it has read.
+Decode ranks can request a prompt's finished blocks from its first step on, but the scheduler holds all of them only from its last
+step on. Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each KV
+cache group's last block is sent only after the last step: if the prefill is abandoned earlier, no load can complete, whatever it
+has read.
 
-vLLM also frees all blocks of a failed load, before it recomputes the prompt. A rank whose direct load may still be written asks
-for a hold in the step in which it reports the failure. Those blocks have no hash yet, so the prefix cache never finds them.
+vLLM also frees all blocks of a failed load, before it recomputes the prompt. If a peer may still write to them from its GPU, the
+rank asks for a hold in the step in which it reports the failure. Those blocks have no hash yet, so the prefix cache never finds
+them.
 """
 
 from __future__ import annotations
@@ -40,16 +42,18 @@ class _Attempt(NamedTuple):
     request: Request
     num_preemptions: int
     is_offered: bool
-    lengths: tuple[int, ...]  # This has the number of offered blocks in each KV cache group.
+    lengths: tuple[int, ...]  # The number of blocks that the prefill hands off in each KV cache group.
     num_scheduled: int  # This counts the prompt's tokens up to the end of its latest scheduled step.
 
 
 class StagingPlanner:
-    """Plans in the scheduler which blocks each prefill step offers, and holds them until all ``num_ranks`` ranks are done.
+    """Plans in the scheduler which blocks decode instances may read after each prefill step.
 
-    A KV cache in the sidecar's shared memory needs no holds.
+    It keeps extra references on those blocks until all ``num_ranks`` ranks have stopped reading them. A KV cache in the sidecar's
+    shared memory needs no such references.
 
-    ``count_written`` returns how much of a starting request's prefix is final. By default, all of it waits for the step.
+    ``count_written`` returns how much of a starting request's cached prefix is no longer being written, and so can be sent early.
+    By default, the whole prefix is sent only after the current step.
     """
 
     def __init__(
@@ -68,7 +72,8 @@ class StagingPlanner:
         self._num_ranks = num_ranks
         self._ids = count(1)
         self._holds: dict[int | LoadHold, _Hold] = {}
-        self._failed: set[RequestId] = set()  # These loads have failed since the last step, and their blocks are being held.
+        # The requests whose loads have failed on one rank since the last step. The next step makes the other ranks abort them.
+        self._failed: set[RequestId] = set()
         self._started: dict[RequestId, _Attempt] = {}
 
     @property
@@ -76,7 +81,7 @@ class StagingPlanner:
         return bool(self._holds)
 
     def extend(self, plan: StepPlan, step: Step, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
-        """Add to a step's plan the prefill blocks that become readable, and the holds that keep vLLM from reusing them.
+        """Add to a step's plan the prefill blocks that decode instances may now read, and keep vLLM from reusing them.
 
         ``prefills`` has the unfinished requests that will be handed off.
         """
@@ -123,7 +128,10 @@ class StagingPlanner:
             self._failed.add(hold.request)
 
     def release(self, holds: Iterable[int | LoadHold]) -> None:
-        """Record that a rank has released each of ``holds``, and free the blocks that no rank holds any more."""
+        """Record that one rank is done with the blocks of each of ``holds``, and free those that no rank uses any more.
+
+        A hold is a set of extra references with which the scheduler keeps blocks allocated while a transfer may access them.
+        """
         for key in holds:
             hold = self._holds[key]
             hold.num_ranks -= 1
@@ -154,7 +162,10 @@ class StagingPlanner:
     def _cut(
         self, req_id: RequestId, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]], start: int, end: int
     ) -> list[Chunk]:
-        """Return the blocks that tokens [start, end) complete. Windows and states are final only after the last step."""
+        """Return the full-attention blocks that can be sent once the tokens [start, end) have been computed.
+
+        Sliding windows and recurrent states are left out, because they change until the prefill's last step.
+        """
         chunks = []
         first = 0
         end_token = end
@@ -175,7 +186,7 @@ class StagingPlanner:
         abandoned = []
         for req_id, attempt in list(self._started.items()):
             is_preempted = attempt.request.num_preemptions != attempt.num_preemptions
-            # vLLM computes tokens again if another connector has failed to load them within a step.
+            # vLLM rewinds a request if another connector's synchronous load fails. KV that was already offered may then be wrong.
             is_rewound = not attempt.is_offered and attempt.request.num_computed_tokens < attempt.num_scheduled
             if is_preempted or is_rewound or req_id not in prefills:
                 del self._started[req_id]

@@ -1,4 +1,7 @@
-"""One rank's KV cache on a device: its staging pool, its direct paths or GPUDirect export, and the holds on its blocks."""
+"""Makes one rank's KV cache on a GPU transferable, and tracks which of its blocks transfers still access.
+
+KV is staged through pinned host memory, read by the sidecar's NIC with GPUDirect, or sent from GPU to GPU (a *direct path*).
+"""
 
 from __future__ import annotations
 
@@ -37,19 +40,21 @@ class Work(Protocol):
 
 
 class DeviceCache:
-    """Prepares a rank's KV cache for transfers through a staging pool or a direct path. Engine thread only.
+    """Prepares a rank's KV cache for transfers through pinned staging slots, or from GPU to GPU (a *direct path*).
+
+    Only the engine thread may use it.
 
     ``memory`` is the cache, which has ``layout``. It may also be a flat uint8 tensor.
 
     Args:
-        create_packer: Returns the rank's packer, given the layout of the staging pool.
-        is_packed: Whether ``layout`` describes only the slots, so that every hand-off must be packed.
+        create_packer: Given the staging pool's layout, returns the object that gathers slices of KV into slots for resharding.
+        is_packed: Whether ``layout`` describes only the staging slots, so that every hand-off must gather its KV slice by slice.
 
     Attributes:
         pool_layout: The layout to announce to the sidecar, in which a block is a slot.
         detail: Why sends are staged although GPUDirect was requested.
-        direct: The direct paths, unless ``device_path`` is "staged".
-        step_start: The event before the kernels of the last step that computes, if steps can overlap.
+        direct: The GPU-to-GPU transports, or None if the ``device_path`` setting is "staged".
+        step_start: The device event recorded before the kernels of the latest non-empty step, if several steps can be in flight.
 
     Raises:
         ConfigError: ``staging_bytes`` is too small, or a required direct path cannot work.
@@ -119,18 +124,24 @@ class DeviceCache:
                 log.info("sending KV with GPUDirect")
 
     def get_packer(self) -> Packer:
-        """Return the packer for resharded hand-offs. Raises LayoutMismatchError if this rank has none."""
+        """Return the :class:`Packer`, which gathers slices of KV into staging slots for peers with another sharding.
+
+        Raises LayoutMismatchError if this rank cannot reshard.
+        """
         if self.packer is None:
             where = Where(stage=Stage.HANDOFF)
             raise LayoutMismatchError("the KV cache cannot be resharded", where=where, why=self.packing_obstacle)
         return self.packer
 
     def hold_until(self, hold: int | LoadHold, work: Sequence[Work]) -> None:
-        """Keep the blocks of ``hold`` from being freed by the scheduler until all copies or transfers in ``work`` are done."""
+        """Keep the scheduler from freeing the blocks that ``hold`` identifies until all copies and transfers in ``work`` end."""
         self._holds[hold] = work
 
     def take_released(self) -> tuple[int | LoadHold, ...]:
-        """Return and clear the holds whose blocks this rank no longer accesses."""
+        """Return and clear the holds whose blocks this rank no longer accesses.
+
+        A hold is a set of extra references with which the scheduler keeps blocks allocated while a transfer may access them.
+        """
         if not self._holds:
             return ()
         released = tuple(hold for hold, work in self._holds.items() if all(each.done() for each in work))

@@ -1,4 +1,4 @@
-"""Decides whether an engine's options allow the direct path that ``device_path`` asks for."""
+"""Decides whether an engine's options allow the GPU-to-GPU transfers that the ``device_path`` setting asks for."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ log = logging.getLogger(__name__)
 def find_direct_obstacle(
     engine: VllmConfig, topology: Topology, groups: Sequence[CacheGroup], settings: Settings, sibling: str | None = None
 ) -> str:
-    """Return the option that rules out all direct paths, if there is one. ``sibling`` is another hand-off connector."""
+    """Return why the engine's options rule out GPU-to-GPU hand-offs, or "" if they do not.
+
+    ``sibling`` is the name of another connector that performs the hand-offs, if there is one.
+    """
     obstacles = {
         f"{sibling} performs the hand-offs": sibling is not None,
         "store_dir without socket_dir disables hand-offs": settings.socket_dir is None and settings.sidecar is None,
@@ -39,7 +42,11 @@ def find_direct_obstacle(
 
 
 def resolve_device_path(settings: Settings, obstacle: str) -> Settings:
-    """Return the settings that take effect. Raises ConfigError if ``obstacle`` rules out a required path."""
+    """Return ``settings`` with the values of ``device_path`` and ``gpudirect`` that take effect.
+
+    ``obstacle`` is the reason, if any, why GPU-to-GPU transfers cannot work. With an obstacle, "auto" falls back to staging
+    through host memory, and an explicit GPU-to-GPU transport raises ConfigError.
+    """
     path = settings.device_path
     if path is DevicePath.STAGED:
         return settings

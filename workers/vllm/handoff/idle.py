@@ -6,7 +6,8 @@ import math
 
 __all__ = ["IdleSteps"]
 
-# Pipeline parallelism and asynchronous scheduling put a few empty steps between full ones.
+# An engine with requests stops spinning only after this many consecutive empty steps, because pipeline parallelism and
+# asynchronous scheduling put a few empty steps between full ones.
 _MIN_IDLE_STEPS = 4
 # A pause between empty steps delays noticing that a load has ended. It is limited to this fraction of the time already waited.
 _PAUSE_FRACTION = 0.02

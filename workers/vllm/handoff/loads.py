@@ -39,8 +39,8 @@ __all__ = ["FinishedTransfers", "Loads"]
 
 log = logging.getLogger(__name__)
 
-# If a prefill engine dies under concurrent dispatch, the prompt may have crashed it. The router gets this long to abort the
-# request before this engine recomputes the same prompt.
+# If a prefill engine dies while a decode request waits for its running prefill, the prompt may have crashed it. The router gets
+# this long to abort the request before this engine recomputes the same prompt.
 _CRASH_GRACE_SECONDS = 2.0
 # The longest request ID that is sent to a sidecar. Longer ones keep their last characters, which vLLM makes unique.
 _MAX_REQUEST_ID = 200
@@ -48,15 +48,16 @@ _MAX_REQUEST_ID = 200
 
 @dataclass(slots=True)
 class FinishedTransfers:
-    """Finished transfers, whose blocks no peer accesses any more unless they are ``held``.
+    """The hand-offs that have ended on one rank. No peer accesses their blocks any more, except those in ``held``.
 
     Attributes:
         failed: The requests in ``received`` whose KV is incomplete.
         num_loaded: Number of successful loads.
-        reports: One report for each batch of blocks and each source rank.
-        held: The holds that the scheduler must take before it learns of ``received``. The device cache reports their release.
-        checksums: The source's checksums, for the loads in ``received`` that needed and got them.
-        first_tokens: The successful loads that came with metadata, and that metadata.
+        reports: The transfer statistics, such as bytes and seconds, of each batch of blocks from each prefill rank.
+        held: The blocks of failed loads that a peer may still write. The scheduler must take references on them before vLLM frees
+            them, and keeps those until the rank reports that the writes have ended.
+        checksums: The prefill instance's KV checksums, for the requests in ``received`` that needed and got them.
+        first_tokens: Each successful load that came with metadata, and that metadata, which encodes the first sampled token.
     """
 
     sent: set[RequestId] = field(default_factory=set)
@@ -70,7 +71,11 @@ class FinishedTransfers:
 
 
 class _Loading(Struct, eq=False):
-    """The state of a running load, with one part per head shard. ``prefix`` is set only for a split prefill."""
+    """The state of an incoming hand-off.
+
+    ``parts`` has one transfer for each shard of the rank's KV heads. ``prefix`` is set only if the current step waits for this KV
+    layer by layer (split prefill).
+    """
 
     load: Load
     span: tracing.OpenSpan | None
@@ -89,7 +94,10 @@ class _Loading(Struct, eq=False):
 
 
 class Loads:
-    """The loads of one rank. The engine thread calls the public methods. ``cache`` is None if the KV cache is in the arena."""
+    """Runs one rank's incoming hand-offs.
+
+    The engine thread calls the public methods. ``cache`` is None if the KV cache is in the sidecar's shared memory.
+    """
 
     def __init__(
         self,
@@ -115,12 +123,12 @@ class Loads:
         return bool(self._loading)
 
     def wait(self, seconds: float) -> None:
-        """Block until :meth:`take_finished` has a result, or :meth:`wake` is called."""
+        """Block for up to ``seconds``, until a load has ended or another thread calls :meth:`wake`."""
         with suppress(Empty):
             self._ended.put(self._ended.get(timeout=seconds))
 
     def wake(self) -> None:
-        """End a :meth:`wait`, from any thread."""
+        """Wake the engine thread if it is waiting for a load to end. Any thread may call this."""
         self._ended.put(None)
 
     @property
@@ -128,14 +136,15 @@ class Loads:
         return not self._ended.empty()
 
     def note_step(self) -> None:
-        """Record the start of a step that computes, for the transfers that will overlap with it."""
+        """Record a device event before a non-empty step's kernels. Transfers that overlap the step wait only for this event."""
         if self._cache is not None:
             self._cache.step_start = self._cache.copier.device.record_event()
 
     def start(self, loads: Collection[Load], prefix: IncomingPrefix | None) -> None:
         """Start receiving KV from prefill instances.
 
-        ``prefix`` tracks the layers of a split prefill, for which this step waits.
+        ``prefix`` is given if this step computes the end of a prompt while its prefix arrives. It tracks the layers that have
+        arrived.
         """
         queued = self._cache.copier.device.record_event() if self._cache is not None else None
         step_start = self._cache.step_start if self._cache is not None else None
@@ -146,7 +155,7 @@ class Loads:
                 if load.in_step and prefix is not None:
                     loading.prefix = prefix
                     prefix.begin(load)
-                # Planning a packed load is slow, so it runs on the event loop.
+                # Planning a load that reshards KV is slow, so it runs on the event loop instead of the engine thread.
                 if load.source.sharding or (self._cache is not None and self._cache.is_packed):
                     self._runtime.loop.call_soon_threadsafe(self._prepare, loading, after, self._plan_packed)
                 else:
@@ -157,7 +166,10 @@ class Loads:
             self._engine.run(self._fail, loading, error)
 
     def take_finished(self, finished: Collection[str], sent: set[RequestId]) -> FinishedTransfers:
-        """Abort the loads of ``finished`` requests. Return and clear the loads that have ended, together with ``sent``."""
+        """Abort the loads of ``finished`` requests, and return and clear the loads that have ended.
+
+        ``sent`` lists the requests whose outgoing hand-offs have ended, and is passed through to the result.
+        """
         for request in map(RequestId, finished):
             if (loading := self._loading.get(request)) is not None:
                 loading.is_aborted = True
@@ -271,9 +283,9 @@ class Loads:
         self._engine.run(self._engine.receiver.load, part)
 
     def _end_checksums(self, loading: _Loading, part: Incoming) -> None:
-        """Finish a load after its request for checksums.
+        """Finish a load once the prefill instance has responded to the request for its KV checksums.
 
-        If none arrived, fail it with the cause, as vLLM would discard the KV.
+        If no checksums arrived, the load fails with an error that says why, because vLLM would discard the KV anyway.
         """
         loading.checksums = part.metadata
         if loading.error is None and not part.metadata:
@@ -281,7 +293,10 @@ class Loads:
         self._end(loading)
 
     def _hold(self, loading: _Loading, part: Incoming) -> None:
-        """Report a failed direct load at once, and have its blocks held until its writes end. A direct load has only one part."""
+        """Report a failed GPU-to-GPU load at once, and have its blocks kept allocated until the peer's writes have ended.
+
+        Such a load consists of a single transfer, so there is no other one to wait for.
+        """
         loading.error = loading.error or part.error
         loading.is_held = True
         self._end(loading)

@@ -1,4 +1,4 @@
-"""Turns vLLM's prefill steps into offers of the hand-off engine, and reports when their blocks can be freed."""
+"""Offers the KV that vLLM's prefill steps compute to decode instances, and reports when its blocks can be freed."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ _ZEROS = re.compile(b"\0+")
 
 
 class _Prefill(Struct, eq=False):
-    """One attempt to compute a prompt, with an offer per head shard."""
+    """One attempt to compute a prompt. ``offers`` has an outgoing hand-off for each shard of the rank's KV heads."""
 
     prompt: Prompt
     promised: bytearray  # One flag per block, set if the block was made available to decode ranks before the prefill's last step.
     offers: list[Outgoing] = field(default_factory=list)
-    # These are the runs of blocks that became readable before the last step, keyed by their first position.
+    # The runs of blocks that decode ranks may read before the prefill's last step, keyed by the position of their first block.
     chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)
     is_abandoned: bool = False
     num_open: int = 0
@@ -60,7 +60,10 @@ class _Prefill(Struct, eq=False):
         return [run.span() for run in _ZEROS.finditer(self.promised, first)]
 
     def list_tables(self) -> Sequence[Sequence[BlockId]]:
-        """Return the offered blocks of each group. Before the last step, the null block stands in for those not yet readable."""
+        """Return the IDs of the blocks to hand off in each KV cache group.
+
+        Before the prefill's last step, block ID 0 stands in for the blocks that decode ranks may not read yet.
+        """
         if self.prompt.blocks:
             return self.prompt.blocks
         offered = [BlockId(0)] * len(self.promised)
@@ -70,26 +73,36 @@ class _Prefill(Struct, eq=False):
 
 
 class Offers:
-    """The prompts that one rank offers. Engine thread only. ``cache`` is None if the KV cache is in the arena."""
+    """Tracks the prompts whose KV one prefill rank offers to decode instances.
+
+    Only the engine thread may use it. ``cache`` is None if the KV cache is in the sidecar's shared memory.
+    """
 
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
-        # Ranks other than 0 may delay their offers to batch messages, because the router waits only for the offer of rank 0.
+        # Ranks other than 0 may announce a prefill to their sidecar late, to batch messages, because the router waits only for
+        # the announcement of rank 0.
         self._defers_offers = cache is not None and rank > 0
         self._offers_checksums = rank == 0
-        self.sends_tokens = False  # If set, the hand-off of a whole prompt waits for its first token.
+        # If set, the hand-off of a whole prompt stays open until the prompt's first sampled token has been sent too.
+        self.sends_tokens = False
         self._engine = engine
         self._sender = engine.sender
         self._cache = cache
         self._shards = shards
         self._keep_seconds = keep_seconds
         self._prefills: dict[RequestId, _Prefill] = {}
-        self._completed: set[RequestId] = set()  # The last step of these requests has started, so vLLM will keep their blocks.
+        # The last prefill step of these requests has started, so vLLM will keep their blocks until they are reported as sent.
+        self._completed: set[RequestId] = set()
         self._finished: set[RequestId] = set()  # vLLM has finished these requests, but their KV is still offered.
         self._ending: list[_Prefill] = []  # The current step completes these prefills.
         self._chunks: Sequence[Chunk] = ()
-        self._prefixes: Sequence[Prefix] = ()  # The current step may still write these cached prefixes.
-        self._open: dict[_Prefill, None] = {}  # The blocks of these prefills may still be read.
-        self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)  # These are the transfer IDs of the latest offers that failed.
+        # The current step may still write these cached prefixes, so decode ranks may read them only after it.
+        self._prefixes: Sequence[Prefix] = ()
+        # The prefills whose hand-offs have not ended, so that transfers may still read their blocks.
+        self._open: dict[_Prefill, None] = {}
+        # The transfer IDs of recently failed hand-offs. A new sidecar session cancels them, as decode ranks may still wait for
+        # them.
+        self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)
 
     @property
     def num_kept(self) -> int:
@@ -101,7 +114,10 @@ class Offers:
         return {*self._unread, *(prefill.prompt.name for prefill in list(self._prefills.values()))}
 
     def begin(self, plan: StepPlan) -> None:
-        """Offer the prompts that this step starts, with their cached prefixes, and withdraw those that are no longer needed."""
+        """Offer decode instances the prompts that this step starts, and withdraw those that were aborted or preempted.
+
+        The blocks that a prompt has found in the prefix cache can be sent without waiting for this step, unless it writes them.
+        """
         self._chunks = plan.chunks
         self._ending = []
         self._prefixes = [prefix for prefix in plan.prefixes if prefix.writer is Writer.CURRENT]
@@ -112,7 +128,7 @@ class Offers:
                 self._cache.hold_until(chunk.offer_hold, [self._prefills[chunk.request]])
 
     def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
-        """Return a thread-safe function for each prompt that this step completes, which sets the metadata of its hand-off."""
+        """Return, for each request whose prefill this step completes, a thread-safe function that sends its first token."""
         senders: dict[str, Callable[[bytes], None]] = {}
         for prefill in self._ending:
             if prefill.offers[0].terms.awaits_metadata:
@@ -125,7 +141,7 @@ class Offers:
                 self._engine.run(self._sender.report_layer, out)
 
     def end(self) -> Copies:
-        """Report that the step's kernels are queued. Return the GPU downloads that still read the blocks that it computes."""
+        """Report that the step's kernels are queued. Return the device-to-host copies that still read the step's blocks."""
         chunks = self._chunks
         ending = self._ending
         self._chunks = ()
@@ -137,9 +153,9 @@ class Offers:
         return copies
 
     def abandon_unfinished(self) -> None:
-        """Stop reading the prefills whose blocks the scheduler does not hold, because the cache is about to lose its memory.
+        """Withdraw the hand-offs of unfinished prefills and wait for their copies, before vLLM frees the KV cache's memory.
 
-        vLLM has preempted them by then, but a paused engine runs no step that would report it.
+        vLLM has already preempted those prefills, but a paused engine runs no step that would tell this rank so.
         """
         copies: Copies = []
         self._engine.run(self._abandon_unfinished, copies)
@@ -172,8 +188,8 @@ class Offers:
     # --- callbacks that the hand-off engine runs ----------------------------------------------------------------------
 
     def _begin(self, plan: StepPlan, queued: DeviceEvent | None) -> None:
-        # Withdraw preempted prefills. A decode instance that kept blocks allocated for one could block the other hand-offs, which
-        # must finish before the prefill has room to resume.
+        # Withdraw the hand-offs of preempted prefills, to avoid a deadlock. A decode instance that kept blocks allocated for one
+        # could lack room for other hand-offs, which must finish before the preempted prefill has room to resume.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
             self._completed.discard(request)  # vLLM has freed the request's blocks, and would fail if they were reported as sent.
@@ -227,7 +243,7 @@ class Offers:
                 self._sender.prefetch(out, first, self._shards.blocks(blocks, shard), after, copies)
 
     def _promise(self, chunk: Chunk, after: DeviceEvent | None) -> None:
-        """Let readers request some blocks of an unfinished prompt once ``after`` has completed."""
+        """Let decode ranks read a chunk of an unfinished prompt's blocks once the device event ``after`` has completed."""
         prefill = self._prefills.get(chunk.request)
         if prefill is None or chunk.first is None:
             return
@@ -235,23 +251,25 @@ class Offers:
         prefill.chunks[chunk.first] = chunk.blocks
         for shard, out in enumerate(prefill.offers):
             blocks = self._shards.blocks(chunk.blocks, shard)
-            if self._cache is None:  # For a cache in the sidecar's shared memory, a prefetch copies nothing.
+            if self._cache is None:
+                # The KV cache is in the sidecar's shared memory, so `prefetch` copies nothing and only makes the blocks readable.
                 self._sender.prefetch(out, chunk.first, blocks, after, [])
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
 
     def _promise_rest(self, prefill: _Prefill, after: DeviceEvent | None) -> None:
-        """Let readers request the blocks that the last step completes."""
+        """Let decode ranks read a prompt's remaining blocks, which its last prefill step completes."""
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
-        # For a cache in shared memory, all remaining blocks were announced together, so they must complete as one range.
+        # If the KV cache is in the sidecar's shared memory, the remaining blocks were announced to the sidecar as one range when
+        # the step began. They must therefore be marked as complete as one range too.
         if self._cache is None:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # A packed hand-off announces its last blocks before they are computed, so that the decode rank has time to plan
-                # them. That rank requests the earlier blocks separately, so they are not delayed.
+                # A hand-off that reshards KV announces its last blocks before they are computed, so that the decode rank has time
+                # to plan their transfer. That rank requests the earlier blocks separately, so they are not delayed.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -316,7 +334,7 @@ class Offers:
                 prefill.checksums.withdraw()
 
     def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Payload:
-        # Only offers of a staged cache accept requests for packed KV.
+        # The device cache exists here, because a rank without staging buffers refuses requests for resharded KV.
         assert self._cache is not None  # noqa: S101
         tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)

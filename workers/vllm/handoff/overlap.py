@@ -17,14 +17,15 @@ __all__ = ["OverlapPlanner"]
 
 
 class OverlapPlanner:
-    """Marks the loads that may overlap the previous step.
+    """Marks the KV loads that may write their blocks while the previous engine step is still running.
 
     ``has_fenced_step`` returns whether the last non-empty step is still in flight, with none of its blocks freed.
     """
 
     def __init__(self, has_fenced_step: Callable[[], bool]) -> None:
         self._has_fenced_step = has_fenced_step
-        self._zeroed: set[int] = set()  # vLLM zeroes these blocks in the steps after the last non-empty step.
+        # The blocks that vLLM has been told to zero since the last non-empty step. A load into one must wait for the zeroing.
+        self._zeroed: set[int] = set()
 
     def extend(self, plan: StepPlan, step: Step) -> StepPlan:
         """Mark the loads of a step's plan that need not wait for the previous step. Call this for every step."""

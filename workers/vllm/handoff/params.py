@@ -2,8 +2,9 @@
 
 Pure (no I/O).
 
-The fields follow NixlConnector's, so routers built for it work unchanged. For concurrent dispatch, a router puts its own
-``transfer_id`` into both requests. ``may_share`` in both additionally allows split prefill.
+The fields follow NixlConnector's, so routers built for it work unchanged. To send the decode request while the prefill still runs
+(concurrent dispatch), a router puts its own ``transfer_id`` into both requests. If both also have ``may_share``, the decode
+instance may compute the end of the prompt (split prefill).
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ class Source:
         addresses: The HOST:PORT of ConnectorService for each rank. Ranks that share a sidecar repeat its address.
         name: The transfer ID.
         early: Whether the prefill may not have started yet.
-        tokens: The split point, or 0 for the whole prompt.
-        may_share: Whether the split point must still be queried.
+        tokens: The number of leading tokens that it computes if the decode instance computes the rest, or 0 for the whole prompt.
+        may_share: Whether it may compute only part of the prompt, so that the decode instance must ask it how much.
         pp_size: Number of pipeline stages. ``addresses`` lists one stage after another.
         dp_rank: The engine's data-parallel rank, if its API server has several engines.
-        sharding: Set if its hand-offs must be packed. ``pp_size`` then includes prefill context parallelism.
-        num_outputs: The number of a resumed stream's output tokens whose KV it has, besides the prompt's.
+        sharding: How it divides KV among its ranks, if its KV must be resharded slice by slice. ``pp_size`` is then multiplied by
+            its prefill-context-parallel size.
+        num_outputs: For a request that resumes a stream, the number of output tokens whose KV it has besides the prompt's.
     """
 
     engine: str
@@ -124,7 +126,8 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    # Under concurrent dispatch, remote_tokens is ignored, because the router has copied it from another prompt's response.
+    # If the decode request was sent before its prefill finished, ignore remote_tokens. The router has then copied these
+    # parameters from another prompt's response.
     tokens = tokens if isinstance(tokens, int) and not early else 0
     engine = params["remote_engine_id"]
     transfer = RequestId(params[name])
@@ -136,7 +139,7 @@ def _is_name(value: object) -> bool:
 
 
 def _read_sharding(value: object) -> Sharding | None:
-    """Return None unless ``value`` is what :func:`build_response_params` writes."""
+    """Parse the ``remote_sharding`` field of ``kv_transfer_params``. Return None if it is missing or invalid."""
     match value:
         case {"tp_size": int(tp), "pp_size": int(pp), "pcp_size": int(pcp), "dcp_size": int(dcp), "stages": list(stages)}:
             has_stages = len(stages) <= _MAX_LAYERS and all(type(stage) is int and 0 <= stage < pp for stage in stages)
@@ -148,7 +151,11 @@ def _read_sharding(value: object) -> Sharding | None:
 
 
 def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
-    """Return the ``kv_transfer_params`` of a prefill response. ``shares_prompts`` tells routers that split prefill works."""
+    """Return the ``kv_transfer_params`` of a prefill response.
+
+    Their field ``shares_prompts`` tells routers whether this instance can leave the end of a prompt to the decode instance (split
+    prefill).
+    """
     first, *others = source.addresses
     host, _, port = first.rpartition(":")
     return {

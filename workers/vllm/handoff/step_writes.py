@@ -40,7 +40,8 @@ _ANYTHING = (_Write(0),)
 class StepWrites:
     """Tracks which KV the last two non-empty steps write. ``hash_tokens`` is the number of tokens per block hash.
 
-    An engine that seldom prefills clears ``follows_all_steps``, so that its other steps cost nothing.
+    If ``follows_all_steps`` is false, steps are inspected only while a prefill awaits a hand-off, and all others are assumed to
+    write any block. That saves work on an engine that seldom prefills.
     """
 
     def __init__(self, hash_tokens: int, *, follows_all_steps: bool, has_siblings: bool = False) -> None:
@@ -61,7 +62,7 @@ class StepWrites:
             self._current = self._list_writes(step, requests)
 
     def count_written(self, request: Request) -> Written:
-        """Return how much of its cached prefix is final, for a request that starts in the current step."""
+        """Return how many tokens of a starting request's cached prefix were written before the previous and current steps."""
         before_current = _find_first_write(request, self._current, request.num_computed_tokens)
         return Written(_find_first_write(request, self._previous, before_current), before_current)
 
@@ -69,14 +70,17 @@ class StepWrites:
         writes = []
         for req_id, num_tokens in step.num_scheduled_tokens.items():
             request = requests[req_id]
-            # An asynchronous scheduler counts draft tokens as computed until they are rejected.
+            # Cap the position of the first write, because an asynchronous scheduler counts draft tokens as computed until they
+            # are rejected, and their KV is then written again.
             first = min(request.num_computed_tokens, request.num_tokens - 1)
             index = first // self._hash_tokens
-            # Skip a request that completes no block in this step.
+            # Skip a request that completes no block in this step, because other requests can hit only on complete blocks.
             if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:
                 continue
             if hashes := request.block_hashes:
-                index = min(index, len(hashes) - 1)  # A block whose last token is still being sampled has no hash yet.
+                # Fall back to the request's last block hash, because a block whose last token is still being sampled has none
+                # yet.
+                index = min(index, len(hashes) - 1)
                 writes.append(_Write(first, index, hashes[index]))
             else:
                 writes.append(_Write(first))

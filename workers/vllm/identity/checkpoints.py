@@ -22,7 +22,8 @@ __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
-# model_share falls back to the safetensors files. The module ``copies`` identifies the weights that it gets from a peer.
+# model_share counts as a file format, because it loads the safetensors files if no peer serves the weights. Weights that do come
+# from a peer are identified in ``copies.py``.
 _FILE_FORMATS |= {"model_share"}
 _MISTRAL_CONFIG = "params.json"
 
@@ -45,7 +46,7 @@ def model_directory(name: str, revision: str | None) -> Path:
 def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
     """Return the weight files of the model whose configuration is in ``directory``. Raises ModelFilesError if there are none.
 
-    ``--download-dir`` is a second hub cache, which holds the weights of the same snapshot.
+    vLLM's ``--download-dir`` is searched first. It is a second Hugging Face cache, which has the weights of the same snapshot.
     """
     places = [directory]
     if download_dir and directory.parent.name == "snapshots":
@@ -54,7 +55,7 @@ def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
         with suppress(ModelFilesError):
             if all(shard.is_file() for shard in weight_files(place)):
                 return weight_files(place)
-        # vLLM prefers Mistral's files, and needs no index.
+        # Without an index of the weight files, choose as vLLM does: Mistral's consolidated files, or else all safetensors files.
         if shards := sorted(place.glob("consolidated*.safetensors")) or sorted(place.glob("*.safetensors")):
             return shards
     raise ModelFilesError(f"{directory} has no safetensors files")
@@ -87,7 +88,7 @@ def hash_object_listing(url: str) -> str:
         store = from_url(url, client_options={"allow_http": True}, retry_config={"retry_timeout": timedelta(seconds=30)})
         objects = [each for each in store.list_with_delimiter()["objects"] if each["path"].endswith(".safetensors")]
     except (BaseError, OSError, ValueError) as error:
-        # The exception's text must not be shown, because it may quote a signed URL.
+        # Show only the redacted first line of the error, because its full text may quote a signed URL.
         raise ModelFilesError(what, why=redact(str(error).partition("\n")[0])) from None
     if not objects or not all(each["e_tag"] for each in objects):
         raise ModelFilesError(what, why="the object store lists no safetensors files with ETags")
@@ -110,7 +111,8 @@ class Checkpoints:
     Attributes:
         config: The fingerprint of the model's config.json alone.
         initial: The identity of the weights that the engine loaded at start.
-        initial_revision: The revision of the files in the model directory, whether or not the engine loaded them.
+        initial_revision: A hash of the checkpoint files in the model directory at start-up, whether or not the engine loaded
+            them.
         tensor_names: The tensors in those files.
 
     Raises:
@@ -119,7 +121,8 @@ class Checkpoints:
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
-        self._loaded: dict[str, _Checkpoint] = {}  # The checkpoints loaded so far are keyed by revision.
+        # The checkpoints loaded so far, keyed by the hash of their files, to detect different files that have the same hash.
+        self._loaded: dict[str, _Checkpoint] = {}
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)
         self.config = hash_checkpoint(_read_config(self.directory, engine.load_config.download_dir), model.dtype, [])
@@ -136,10 +139,11 @@ class Checkpoints:
             self.initial = self._check_loader() or WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
 
     def identify_reload(self, started_ns: int) -> WeightIdentity | None:
-        """Return the identity that a restart on the just reloaded checkpoint would have.
+        """Return the weight identity after ``reload_weights``, which equals that of an engine started on the same files.
 
-        Returns None if the files do not identify the weights: they have another config.json, lack tensors, were written after the
-        reload began at ``started_ns``, or differ from files loaded earlier whose sampled revision is the same.
+        Returns None if the files do not identify the weights: they have another config.json, lack tensors, or were written after
+        the reload began at ``started_ns``. The same holds if other files that were loaded earlier had the same hash, which is
+        possible because it covers only samples of their content.
         """
         try:
             checkpoint = self._read()

@@ -19,7 +19,7 @@ from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity
 class _Label(msgspec.Struct):
     """The identity that an engine attaches to its weights for the peers that copy them.
 
-    ``config`` is the revision of config.json alone, and ``checksum`` covers the rank's parameters.
+    ``config`` is the hash of config.json alone, and ``checksum`` covers the rank's parameters.
     """
 
     identity: WeightIdentity
@@ -28,7 +28,10 @@ class _Label(msgspec.Struct):
 
 
 class WeightLabels:
-    """Reads and writes the identity label on the weights of vLLM's ``worker``. ``config`` is the revision of its config.json."""
+    """Reads and writes the label that identifies a ``worker``'s weights to the engines that copy them.
+
+    ``config`` is the hash of the model's config.json.
+    """
 
     def __init__(self, worker: Any, config: str, checksum_parameters: Callable[[], str | None]) -> None:
         self._worker = worker

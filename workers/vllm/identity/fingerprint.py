@@ -21,8 +21,9 @@ from kvferry.workers.vllm.topology import Shards
 
 __all__ = ["build_fingerprint", "has_plain_pages", "list_backends"]
 
-# For these attention backends, the layout and the CPU kernels' packing describe a page's bytes completely. Any other backend may
-# arrange a page in its own way behind the same shape and strides, as ROCM_ATTN does.
+# The attention backends whose KV bytes are fully described by the cache's layout and, on CPUs, the instruction set. The
+# fingerprint names any other backend, because it may arrange a page differently behind the same shape and strides, as ROCM_ATTN
+# does.
 _PLAIN_BACKENDS = frozenset(
     {"CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
     | {"AMX_MLA", "CPU_MLA", "CUTLASS_MLA", "FLASH_ATTN_MLA", "FLASHINFER_MLA", "FLASHMLA", "TRITON_MLA"}
@@ -47,8 +48,8 @@ def build_fingerprint(
         layers: vLLM's attention layers.
         parts: The KV head shards in which this rank transfers its cache.
         groups: The layer names of each KV cache group.
-        extra_traits: The clauses that the cache's format adds.
-        backends: The names of the attention backends, if there are more than those of ``layers``.
+        extra_traits: Further phrases for the fingerprint, which describe the KV cache's format.
+        backends: The names of the attention backends of all pipeline stages. By default, those of ``layers`` are used.
     """
     model = engine.model_config
     rope = rope_of(model.hf_text_config.to_dict())
@@ -90,11 +91,12 @@ def has_plain_pages(layer: Any) -> bool:
 
 
 def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: Sequence[Collection[str]]) -> Iterator[str]:
-    # The instruction set determines how the CPU kernels pack keys.
+    # The fingerprint names the CPU instruction set, because it determines how the attention kernels arrange keys in a page.
     yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads
-    if parts.is_cut:  # With max_tp_size, the rank's heads are left out, because each hand-off names the shard that it wants.
+    # With max_tp_size, the fingerprint omits which heads this rank has, because each hand-off names the heads that it wants.
+    if parts.is_cut:
         yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
     elif len(heads) < layout.total_heads:
         # The fingerprint names the rank's heads, because ranks with other heads have different bytes for the same tokens.
@@ -111,7 +113,7 @@ def _setting_traits(base: Fingerprint, engine: Any, backends: Sequence[str]) -> 
     if model.hf_overrides:
         yield f"{_digest(model.hf_overrides)} overrides the model's own"
     if cache.cache_dtype not in ("auto", base.dtype):
-        # fp8 and fp8_e4m3 are two names for one format.
+        # fp8 and fp8_e4m3 are two names for one format, so they must give the same fingerprint.
         yield f"--kv-cache-dtype {'fp8' if cache.cache_dtype == 'fp8_e4m3' else cache.cache_dtype}"
         if cache.kv_cache_dtype_skip_layers:
             yield f"--kv-cache-dtype-skip-layers {' '.join(sorted(cache.kv_cache_dtype_skip_layers))}"

@@ -18,13 +18,16 @@ from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = ["AdapterFiles", "Adapters", "MediaHasher"]
 
-# These server settings change how the same media file is turned into the model's input.
+# These server settings are hashed with a request's media, because they change how a file becomes the model's input.
 _SETTINGS = ("media_io_kwargs", "mm_processor_kwargs", "mm_encoder_attn_dtype", "video_pruning_rate", "video_pruning_method")
 _CONTENT_HASH = re.compile(r"[0-9a-f]{64}$")
 
 
 class MediaHasher:
-    """Computes the media field of hand-off digests for an engine with the given ``VllmConfig``."""
+    """Hashes a request's media and prompt embeddings, so that KV is reused only for the same inputs.
+
+    ``engine`` is the ``VllmConfig``.
+    """
 
     def __init__(self, engine: Any = None) -> None:
         config = engine and engine.model_config.multimodal_config
@@ -46,8 +49,8 @@ class MediaHasher:
     def list_by_block(self, request: Any, block_tokens: int, lookahead: int = 0) -> dict[int, bytes] | None:
         """Return the digests that media and embeddings add to block keys, by block, or None if they cannot be identified.
 
-        A media item counts for the block in which it begins. A block includes the ``lookahead`` tokens after it. The digests are
-        part of stored keys, so their derivation must not change.
+        A media item enters the key of the block in which it begins. For this purpose a block includes the ``lookahead`` tokens
+        after it, on which a draft model's KV depends. The digests are part of stored keys, so their derivation must not change.
         """
         if (items := self._list_items(request, outlives_engine=True)) is None:
             return None
@@ -63,7 +66,8 @@ class MediaHasher:
     def _list_items(self, request: Any, *, outlives_engine: bool = False) -> list[tuple[str, int, int, object]] | None:
         """Return each media item's modality, offset, length and content ID, or None if an item cannot be identified.
 
-        With ``outlives_engine``, an ID that the client chose is not trusted, because it may be reused for other media.
+        Set ``outlives_engine`` if the result enters the keys of stored blocks. An ID that the client chose is then replaced by a
+        hash of the content, because the client may reuse the ID for other media.
         """
         items = []
         for feature in request.mm_features or ():
@@ -128,7 +132,7 @@ class Adapters:
         """Return the digest of the weights that a request for ``adapter`` runs with, or None if they are unknown."""
         if adapter.id in self._manager.list_adapters():
             return self._digests.get(adapter.id)
-        # The adapter may not be loaded yet, because a decode instance loads it only after the hand-off.
+        # Hash the files of an adapter that is not loaded yet, since a decode instance loads it only after the hand-off.
         return self.files.hash(adapter.path)
 
     def list_loaded(self) -> dict[int, str | None]:
@@ -140,7 +144,8 @@ class Adapters:
         before = self.files.hash(path)
         loaded = load(lora_request)
         digest = self.files.hash(path)
-        # RL frameworks subclass LoRARequest to pass tensors from memory, and the files at its path then say nothing about them.
+        # The adapter's content is unknown if its files changed during the load, or if the request is a subclass of LoRARequest,
+        # with which RL frameworks pass tensors from memory.
         if before not in (None, digest) or type(lora_request).__name__ != "LoRARequest":
             digest = None
         keys = (lora_request.lora_int_id, (lora_request.lora_name, path))

@@ -19,7 +19,7 @@ BASE = 0
 class ModelChange(NamedTuple):
     """A rank's report that it runs the steps after ``after_step`` with other weights or another adapter.
 
-    ``part`` is the adapter's ID or ``BASE``, and ``name`` identifies the new content.
+    ``part`` is the ID of the LoRA adapter that has changed, or 0 for the base weights. ``name`` identifies the new content.
     """
 
     rank: int
@@ -42,7 +42,10 @@ class RankChanges:
         self._changes: list[ModelChange] = []
 
     def add(self, part: int, name: str | None) -> None:
-        """Record that the next step uses the content ``name`` for the base weights or an adapter. None means unknown content."""
+        """Record that the next step runs with new weights, whose digest is ``name``, or None if it is unknown.
+
+        ``part`` is the ID of the LoRA adapter that has changed, or 0 for the base weights.
+        """
         self._changes.append(ModelChange(self._rank, self.last_step, part, name or draw_unknown_name()))
 
     def take(self) -> tuple[ModelChange, ...]:
@@ -58,10 +61,11 @@ class ModelTimeline:
         # The reported changes of weights or adapters that have yet to be applied, each with the last step planned before its
         # report.
         self._pending: list[tuple[ModelChange, int]] = []
-        # The content that each rank has loaded is keyed by adapter ID or BASE, and then by rank.
+        # The digest of the weights that each rank has loaded, keyed by LoRA adapter ID (0 for the base model) and then by rank.
         self._rank_names: dict[int, dict[int, str]] = {}
-        self._names: dict[int, str] = {}  # For each adapter ID and for BASE, this combines the content names of all ranks.
-        # For each adapter ID and for BASE, this has the last step that may have used KV from a replaced version.
+        # One digest of the weights over all ranks, keyed by LoRA adapter ID (0 for the base model).
+        self._names: dict[int, str] = {}
+        # The last step that may have used KV from replaced weights, keyed by LoRA adapter ID (0 for the base model).
         self._last_stale_steps: dict[int, int] = {}
 
     @property

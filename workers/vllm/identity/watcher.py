@@ -32,11 +32,13 @@ from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
 
-# The weight transfer backends that pass every tensor through the model's load_weights, unless they have a load plan.
+# The weight transfer backends whose updates can be checksummed, because they pass every tensor through the model's load_weights.
+# They bypass it if vLLM's ``use_load_plan`` is set.
 _OBSERVABLE_BACKENDS = frozenset({"inproc", "ipc", "nccl", "sparse_nccl"})
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
-_CHUNK_BYTES = 1024 * _ROW_BYTES  # Checksumming a chunk needs twice its size in temporary device memory.
+# Tensors are checksummed in chunks of this size, because a chunk needs twice its size in temporary device memory.
+_CHUNK_BYTES = 1024 * _ROW_BYTES
 
 
 class WeightWatcher:
@@ -47,10 +49,11 @@ class WeightWatcher:
         on_update: Called when an update has finished and :attr:`report` reflects it.
 
     Attributes:
-        report: The rank's state as of the latest step or finished update.
-        revision: The fingerprint revision that goes with it.
+        report: The identity of the rank's weights as of the latest step or finished update, as it is sent to the scheduler.
+        revision: The hash of the model's files for the KV fingerprint. It covers only config.json if the weights are identified
+            by their tensors or by a version.
         adapters: The rank's LoRA adapters, or None if LoRA is disabled.
-        changes: The weights and adapters that it has loaded, which decide where its requests can resume.
+        changes: The log of the rank's weight and adapter changes. A request can resume only on an instance with the same weights.
     """
 
     def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
@@ -100,7 +103,10 @@ class WeightWatcher:
         return self.report
 
     def refresh(self, view: WeightView) -> bool:
-        """Update the rank's weight report before a step, and return whether the scheduler knew these weights when it planned."""
+        """Update the rank's weight report before a step.
+
+        Return False if the weights have changed since the scheduler planned the step with ``view``.
+        """
         rank = self.report.rank
         if self._may_have_changed or view.num_checks > self.report.num_checks:
             self._advance(view.num_checks)
@@ -123,7 +129,8 @@ class WeightWatcher:
         before = self.report
         identity = self._identify()
         num_swaps = self._num_adapter_swaps
-        # The report's sequence number advances only on a real change, so that steps already planned stay valid.
+        # Advance the weight report's sequence number only if the weights or an adapter have really changed. A new number makes
+        # the KV transfers of all steps that are already planned fail.
         has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)
         self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
@@ -135,7 +142,7 @@ class WeightWatcher:
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:
-            # The checkpoint from which the engine started no longer describes its weights.
+            # The start-up checkpoint no longer describes the weights, so the fingerprint falls back to the hash of config.json.
             self.revision = self.checkpoints.config.revision
 
     def _identify(self) -> WeightIdentity:
@@ -199,9 +206,9 @@ class WeightWatcher:
         return method(*args, **kwargs)
 
     def _warm_up(self, warm_up: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Checksum the weights after the warm-up.
+        """Run vLLM's warm-up, and then checksum the model's parameters as a baseline for detecting direct writes.
 
-        A rank without a handshake would otherwise miss writes before its first step.
+        A rank that skips vLLM's connector handshake would otherwise have no baseline until its first step.
         """
         result = warm_up(*args, **kwargs)
         self._ensure_baseline()
@@ -229,7 +236,9 @@ class WeightWatcher:
         is_checkpoint_format: Any = True,
         **others: Any,
     ) -> None:
-        self._identify()  # The identity is brought up to date first, because a partial update builds on it.
+        # Bring the weights' identity up to date before the reload, because the identity after a partial update is derived from
+        # it.
+        self._identify()
         started_ns = time.time_ns()
         with self._changing_weights():
             others |= {"weights_iterator": weights_iterator, "weights_path": weights_path}
@@ -238,7 +247,7 @@ class WeightWatcher:
             self._replace_identity(unknown("the weights were reloaded in kernel format"))
         elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):
             self._replace_identity(identity)
-        # A reload ends any open update session, because that is how operators recover from an abandoned weight update.
+        # A reload ends any unfinished start_weight_update, because that is how operators recover from an abandoned update.
         self._in_session = False
         self._end_update()
 
@@ -256,10 +265,13 @@ class WeightWatcher:
         self._in_session = True
 
     def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if not self._in_session:  # This update is for the draft model, whose weights do not affect the output.
+        if not self._in_session:
+            # An update that began without start_weight_update is for the draft model. It is ignored, as it cannot affect the
+            # output.
             finish(*args, **kwargs)
             return
-        # If the update loaded no tensor, the earlier checksum of the parameters is still set, and must still match them.
+        # Preserve the parameters' last checksum across this call. It is still set only if the update passed no tensor through
+        # load_weights, and then reveals whether the update wrote to the parameters directly.
         baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)
@@ -277,7 +289,7 @@ class WeightWatcher:
     def _record(self, weight: tuple[str, torch.Tensor]) -> tuple[str, torch.Tensor]:
         name, tensor = weight[:2]
         if is_readable(tensor):
-            # vLLM's sparse updates mark unchanged elements with NaN.
+            # A tensor with NaNs is only a partial write, because vLLM's sparse updates mark unchanged elements with NaN.
             self._update.add(name, tensor_checksum(tensor), is_patch=tensor.is_floating_point() and bool(tensor.isnan().any()))
         else:
             self._replace_identity(unknown(f"the weights were loaded from a {type(tensor).__name__}, which cannot be read"))

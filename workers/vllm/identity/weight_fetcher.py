@@ -16,11 +16,14 @@ __all__ = ["install_weight_fetcher"]
 
 
 def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int) -> None:
-    """Add the RPC to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
-    clients: list[Client] = []  # The client stays attached between updates, because mapping the pool is slow.
+    """Add the RPC ``kvferry_fetch_weights`` to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
+    # The kvferry client is kept between weight updates, because mapping the sidecar's shared memory is slow.
+    clients: list[Client] = []
 
     def fetch_weights(handle: str, timeout: float | str = 600.0) -> dict[str, str]:
-        """Load the published checkpoint tensors and adopt their version. Return a ``handle`` for peers, or an ``error``.
+        """Load the weights that a trainer has published as ``handle``, and take their version as the engine's weight version.
+
+        The result has either a ``handle`` with which other engines can fetch the same weights, or an ``error``.
 
         A failed fetch does not raise, because vLLM would then leave the other ranks' responses in their queues.
         """
@@ -47,7 +50,7 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
 
 
 def _count_failed_ranks(*, has_failed: bool) -> int:
-    """Agree with the engine's other ranks, so that all of them load the weights or none does."""
+    """Count the ranks that failed to fetch the weights with an all-reduce, so that all ranks load them or none does."""
     count = torch.tensor(int(has_failed), device="cpu")
     for group in get_process_groups():
         if group.world_size > 1:

@@ -43,7 +43,7 @@ class WeightIdentity:
     def salt(self) -> str | None:
         """The text that enters block keys and hand-off digests, or None if the weights are unknown.
 
-        It is empty for a checkpoint, whose revision is in the fingerprint already.
+        It is empty for weights from checkpoint files, because the engine's fingerprint already includes the hash of those files.
         """
         if self.origin is Origin.UNKNOWN:
             return None
@@ -96,14 +96,15 @@ class WeightHistory:
     def reset(self, identity: WeightIdentity) -> None:
         """Set the identity and forget earlier updates."""
         self.identity = identity
-        self._base = identity  # This is the identity from before the latest partial update.
+        self._base = identity  # The identity of the weights before the latest partial update.
         self._overlaid: set[str] = set()  # The latest partial update has written these tensors.
 
     def apply(self, update: Update) -> None:
         """Update the weight identity after a finished weight update. The order and chunking of its tensors do not matter.
 
-        A complete update determines the identity alone. A partial one is combined with the previous identity, skipping a
-        preceding partial update that it overwrites, so that an engine that missed some training steps catches up.
+        After an update of all tensors, the identity depends only on them. After a partial update, it also depends on the previous
+        identity. If the update overwrites all tensors of the preceding partial update, that one is left out, so that an engine
+        that missed some training steps gets the same identity as its peers.
         """
         if not update.checksums:
             return
@@ -123,8 +124,9 @@ class WeightHistory:
         missing = self._tensor_names - update.checksums.keys()
         if self._tensor_names and not missing:
             return True
-        # Checkpoints also hold tensors that the model ignores, such as draft layers. But a fused parameter counts as
-        # loaded after any one of its shards, so no weight may be missing from a layer that the update touches.
+        # An update can be complete without some checkpoint tensors, because the model ignores some, such as draft layers. It must
+        # then load every parameter. It must also have all tensors of each layer that it touches, because vLLM reports a fused
+        # parameter as loaded after any one of its shards.
         has_gaps = _layers(name for name in missing if not name.endswith("inv_freq")) & _layers(update.checksums)
         return self._parameter_names <= update.parameters and not has_gaps
 

@@ -18,7 +18,7 @@ _MAX_STEPS_IN_FLIGHT = 64
 
 
 class PromptMeter:
-    """The scheduler's counters. Their names are those of :mod:`kvferry.workers.vllm.metrics.stats`."""
+    """Counts prompt tokens by the source of their KV, and times prefill steps, for the connector's Prometheus metrics."""
 
     def __init__(self) -> None:
         self._counts: dict[str, float] = defaultdict(float)
@@ -29,7 +29,11 @@ class PromptMeter:
         self._is_warm = False
 
     def count_prompt(self, num_tokens: int, num_cached: int, num_stored: Sequence[int]) -> None:
-        """Count a prompt of which vLLM had ``num_cached`` tokens, and which reads ``num_stored`` from each tier of the store."""
+        """Count a prompt's tokens by the source of their KV.
+
+        ``num_cached`` tokens were in vLLM's prefix cache, ``num_stored`` has the number read from each tier of the store, and the
+        rest are computed.
+        """
         counts = {"engine": min(num_cached, num_tokens), **dict(zip(STORE_SOURCES, num_stored, strict=False))}
         counts["computed"] = max(0, num_tokens - sum(counts.values()))
         for source, count in counts.items():

@@ -1,4 +1,7 @@
-"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and splits their loads into batches."""
+"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and batches their loads.
+
+A packed hand-off gathers slices of KV into staging slots, for ranks whose blocks do not line up.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ _MAX_ROUNDS = 256
 
 
 class Call(NamedTuple):
-    """One request for packed KV to a prefill rank. It is segment ``number`` of the ``num_segments`` from that rank."""
+    """One request for slices of KV to the prefill rank ``rank``.
+
+    It is request ``number`` of the ``num_segments`` that this decode rank sends to that rank for one hand-off.
+    """
 
     rank: int
     reader: int
@@ -50,7 +56,10 @@ class Batch(NamedTuple):
 
 
 class Packer:
-    """Packs the KV of ``rank``, whose cache is ``memory``, into a staging pool with ``layout``."""
+    """Maps slices of one rank's KV cache to staging slots, for hand-offs between ranks that shard their KV differently.
+
+    ``memory`` is the KV cache, and ``layout`` is that of the staging pool.
+    """
 
     def __init__(self, model: Model, rank: int, memory: CacheMemory, layout: Layout) -> None:
         self._model = model
@@ -60,7 +69,10 @@ class Packer:
         self._cells = Cells(layout)
 
     def assume_sharding(self, source: Source) -> Sharding:
-        """Return the sharding of a prefill engine that reports none. Raises LayoutMismatchError if it has several stages."""
+        """Return the sharding of a prefill engine that reports none, which is plain tensor parallelism.
+
+        Raises LayoutMismatchError if that engine has several pipeline stages.
+        """
         with _as_mismatch():
             if source.pp_size > 1:
                 raise ValueError(_MIXED_PARALLELISM)
@@ -139,17 +151,19 @@ def _as_mismatch() -> Iterator[None]:
 
 
 class PackedCredits:
-    """Splits a packed ``load`` into batches of at most ``max_slots`` receive slots, called credits.
+    """Splits a ``load`` that reshards KV into batches of at most ``max_slots`` staging slots, called credits.
 
     ``request`` is the template for the requests to the prefill ranks. Raises LayoutMismatchError if the KV cannot be resharded.
 
-    Under concurrent dispatch, the load runs in rounds. Each early round takes the full-attention blocks that the sources have
-    computed since the round before, and the last takes the rest. An offer ends when the shares of its requests, ``1 /
-    num_segments`` each, add up to 1. A source's early round ``n`` gets ``1 / (n (n + 1))``, which leaves ``1 / n`` for a last
-    round ``n``.
+    If the prefill is still running, the load proceeds in rounds. Each early round requests the full-attention blocks that were
+    computed since the round before, and the final round requests the rest.
+
+    A prefill rank counts each request as ``1 / num_segments`` of the hand-off, and ends the hand-off when these fractions add up
+    to 1. The number of rounds is not known in advance, so the requests of early round ``n`` add up to ``1 / (n (n + 1))``. That
+    leaves exactly ``1 / n`` if round ``n`` is the final one.
 
     Attributes:
-        sources: A request to each prefill rank that sends anything.
+        sources: The address of each prefill rank that sends any KV, with a template for the requests to it.
     """
 
     def __init__(self, packer: Packer, load: Load, request: Request, max_slots: int) -> None:
@@ -169,7 +183,8 @@ class PackedCredits:
         # The planned batches of the load's final round of requests. None means that they must be planned again, because an
         # earlier round has taken some of their blocks.
         self._last: deque[Credit] | None = deque(whole)
-        # Limit the rounds of requests during a prefill, so that the segment count stays within the protocol's limit, MAX_BLOCKS.
+        # Limit the rounds of requests during a prefill. A request's ``num_segments`` grows with the square of its round's number,
+        # and the protocol allows at most MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -191,7 +206,10 @@ class PackedCredits:
         return self._last.popleft() if self._last else None
 
     def _start_early_round(self, end_token: int) -> None:
-        """Plan requests for the blocks before ``end_token`` while the prefill still runs. Each group's last block is left out."""
+        """Plan requests for the full-attention blocks before ``end_token`` while the prefill still runs.
+
+        Each KV cache group's last block is left out, because it becomes readable only after the prefill's last step.
+        """
         taken = []
         for group, ((blocks, end), size) in enumerate(zip(self._left, self._load.block_tokens, strict=False)):
             first = end - len(blocks)
@@ -207,9 +225,10 @@ class PackedCredits:
             self._num_rounds.update(set(ranks))
 
     def _plan_round(self, tables: Sequence[BlockTable], end_token: int = 0) -> list[Credit]:
-        """Return the batches of receive slots that fill ``tables``.
+        """Return the batches of staging slots, with their requests to prefill ranks, that fill the blocks in ``tables``.
 
-        The final round has no ``end_token``, and also tells the prefill ranks that send nothing to free their KV.
+        While the prefill runs, ``end_token`` is the number of tokens computed so far. It is 0 for the load's final requests,
+        which also tell the prefill ranks that send nothing to free their KV.
         """
         batches, unneeded = self._packer.plan(self._sharding, tables, self._max_slots)
         planned: list[Credit] = []
@@ -227,8 +246,8 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            # The final round must end on the last segment number, because the sidecar expects more requests until it has seen
-            # that.
+            # Number the load's final requests so that they reach ``num_segments - 1``, because the prefill rank's sidecar expects
+            # more requests until it has seen that number.
             if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)

@@ -1,9 +1,9 @@
 """Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. Pure (no I/O).
 
-A page consists of *parts*, each a row of equal shards that tensor parallelism deals out in order.
+A page consists of *parts*. Each is a byte range of equal shards, which tensor parallelism assigns to ranks in order.
 
-A *unit* is a kernel block of one layer, numbered from the start of the prompt as if there were no context parallelism. Decode
-context parallelism deals whole blocks out to its ranks in turn. A ring or a recurrent state is the single unit 0.
+A *unit* is an attention-kernel block of one layer, numbered from the start of the prompt as if there were no context parallelism.
+Decode context parallelism assigns whole blocks to its ranks round-robin. A circular buffer or a recurrent state has only unit 0.
 """
 
 from __future__ import annotations
@@ -35,15 +35,17 @@ def split_state(
     has_one_group: bool = False,
     alignment: int = 1,
 ) -> tuple[Part, ...]:
-    """Return the parts of a Mamba-2 or gated delta net state, or none if it is not a convolution and a recurrent state.
+    """Return the byte ranges of a Mamba-2 or gated delta net page that tensor parallelism shards separately.
+
+    The result is empty unless the page consists of a convolution state and a recurrent state.
 
     The convolution's channels are three projections, each sharded on its own: x, B and C in Mamba-2 (``values_first``), and Q, K
     and V in a gated delta net. Its rows, one for each earlier token, are either the outer or the inner axis.
 
     Args:
-        shapes: Of this rank's states.
+        shapes: The shapes of this rank's convolution state and recurrent state.
         has_one_group: Whether all ranks hold the same B and C.
-        alignment: Of each state within the page, in bytes.
+        alignment: The alignment of each state within the page, in bytes.
     """
     if [len(shape) for shape in shapes] != [2, 3]:
         return ()
@@ -69,10 +71,10 @@ class Layer:
     """One layer's cache on a rank.
 
     Attributes:
-        offset: Of its first kernel block in the rank's cache, in bytes.
+        offset: The byte offset of the layer's first attention-kernel block in the rank's KV cache.
         stride: Bytes between kernel blocks.
         units_per_block: Kernel blocks per scheduler block.
-        is_single_block: Whether it is a ring or a recurrent state.
+        is_single_block: Whether a request hands off only one block, as with a circular buffer or a recurrent state.
     """
 
     group: int
@@ -90,8 +92,8 @@ class Model:
     """The layers of all pipeline stages, sorted by name, and how this engine shards them.
 
     Attributes:
-        wire_heads: The number of heads that the sidecars reshard by themselves. With more than one, pieces are whole pages, and
-            each is sent by all ranks that hold some of its heads.
+        wire_heads: The number of KV heads in the layout that the sidecars see. If it is above 1, the sidecars split pages by head
+            themselves. A decode rank then requests whole pages, from every prefill rank that has some of its heads.
     """
 
     layers: tuple[Layer, ...]
@@ -110,7 +112,11 @@ class BlockTable(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """The prefill ranks from which a decode rank gets some shards of one layer, for the blocks on one context-parallel rank."""
+    """Names the prefill ranks (``sources``) that send a decode rank some tensor-parallel ``shards`` of one layer.
+
+    It applies to the blocks that the prefill engine keeps on its decode-context-parallel rank ``dcp_rank``, or to all blocks if
+    that is None.
+    """
 
     layer: int
     part: int
@@ -139,7 +145,10 @@ def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[Bloc
 
 @lru_cache(_CACHE_SIZE)
 def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
-    """Return the decode ranks that call each prefill rank. An unneeded prefill rank gets one caller, which releases its KV."""
+    """Return, for each prefill rank, the decode ranks that send it requests.
+
+    A prefill rank whose KV no decode rank needs is still assigned one, which tells it to free that KV.
+    """
     readers: list[list[int]] = [[] for _ in range(source.num_ranks)]
     for rank in range(model.sharding.num_ranks):
         for each in {each for route in _list_routes(model, rank, source) for each in route.sources}:
@@ -150,8 +159,8 @@ def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
 def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable]) -> Indices:
     """Return the attention-kernel blocks that hold a slice of KV. Raises ValueError if the rank does not have it.
 
-    A peer with larger blocks asks for units beyond the prompt or its window. They get the nearest block, as any finite KV will
-    do.
+    A peer with larger blocks also asks for kernel blocks outside the prompt or its sliding window. It gets the nearest block
+    instead. Attention masks those tokens, so any finite values will do.
     """
     sharding = model.sharding
     place = model.sharding.locate(rank)
@@ -164,7 +173,8 @@ def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable
         positions, owners = np.divmod(positions, sharding.dcp_size)
         if (owners != place.dcp_rank).any():
             raise ValueError("the tokens are on another rank, probably because the block sizes differ")
-    if not blocks:  # An attention window that starts with the next token has no blocks yet.
+    # The layer has no blocks to send if its attention window starts just after the prompt's last transferred token.
+    if not blocks:
         raise ValueError(f"layer {piece.layer} has no blocks for this prompt")
     indices = np.clip(positions - (end - len(blocks)), 0, len(blocks) - 1)
     rows: Indices = np.asarray(blocks, np.int64)[indices] * layer.units_per_block + within
@@ -212,7 +222,10 @@ def _choose_holders(
 
 
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
-    """Yield the ranges of this rank's attention-kernel blocks that ``route`` supplies. ``theirs`` is the prefill's DCP size."""
+    """Yield the ranges of attention-kernel blocks that this decode rank gets from the prefill ranks in ``route``.
+
+    ``theirs`` is the prefill engine's decode-context-parallel size.
+    """
     first = table.end - len(table.blocks)
     size = layer.units_per_block
     if not table.blocks:

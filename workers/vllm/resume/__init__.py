@@ -8,5 +8,6 @@ In the API server, ``server`` hooks into vLLM, ``generation`` replays and record
 request with its trail.
 
 In the engine core, ``core`` hooks into vLLM, ``scheduler`` gives a request its earlier output, ``model_check`` compares the
-weights and the adapter, and ``handoffs`` schedules the hand-offs of moving requests. ``messages`` pass between the two.
+weights and the adapter, and ``handoffs`` schedules the hand-offs of moving requests. ``messages`` defines what the API server and
+the engine core exchange.
 """

@@ -1,4 +1,4 @@
-"""Admits or refuses the requests that move to vLLM's scheduler, by the room in its KV cache and its batch."""
+"""Admits or refuses running requests that a router moves to this engine, by the room in its KV cache and its batch."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from kvferry.workers.vllm.resume.messages import read_order
 
 
 class MoveAdmission:
-    """Decides whether a moving request fits. A response's samples share their prompt's blocks, so the first decides for all."""
+    """Decides whether a request that a router moves here from another instance fits into the KV cache and the batch.
+
+    With ``n`` above 1, the samples share their prompt's blocks, so the decision for the first sample applies to all.
+    """
 
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
         self._room = Room()
-        self._streams: dict[str, str] = {}  # Each moving request's ID maps to the response to which it belongs.
-        self._refused: set[str] = set()  # Refused requests stay in vLLM's queue until the end of the next step.
+        # Maps the ID of each request that has moved here to an ID that all samples of its response share.
+        self._streams: dict[str, str] = {}
+        # Refused requests stay in vLLM's queue until the next step ends, and must not count as occupying room meanwhile.
+        self._refused: set[str] = set()
 
     def admit(self, request: Request) -> bool:
         """Return False for a new request that moves here and does not fit."""

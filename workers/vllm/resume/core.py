@@ -55,7 +55,11 @@ class ResumedRequests:
             self._admission = MoveAdmission(scheduling.Queues(scheduler))
 
     def add_request(self, request: Request) -> int:
-        """Register a new request. If it is a prefill, return how many tokens of earlier output now end its prompt."""
+        """Register a new request, and restore any output that it has produced on another instance.
+
+        For a prefill request, that output is appended to the prompt and its number of tokens is returned. Otherwise the result is
+        0.
+        """
         num_outputs = self._outputs.add_request(request)
         if self._is_enabled:
             self._models.add_request(request)
@@ -66,7 +70,11 @@ class ResumedRequests:
         return num_outputs
 
     def prepare(self, request: Request, num_cached: int) -> bool:
-        """Return whether a waiting request may be scheduled. A resumed one must pass the checks of its model and its grammar."""
+        """Return whether a waiting request may be scheduled.
+
+        A request that resumes another instance's output needs the same weights and adapter here, and its grammar must accept that
+        output.
+        """
         if not self._models.prepare(request, num_cached, may_have_changed=self._weights.is_checking):
             return False
         if self._outputs.prepare(request):
@@ -81,11 +89,17 @@ class ResumedRequests:
         return self._models.last_planned_step
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether this engine can already name the weights and adapter for a first token from a prefill instance."""
+        """Return whether a request that has not run yet may emit the first token that its prefill instance sampled.
+
+        A resumable request may do so only if the engine already knows its weights and adapter, which are reported with the token.
+        """
         return self._models.can_report(req_id)
 
     def take_report(self, req_id: str) -> dict[str, Any]:
-        """Return the ``kv_transfer_params`` that report the weights and adapter behind a prefill instance's first token."""
+        """Return the ``kv_transfer_params`` to emit with a first token that the prefill instance sampled.
+
+        They tell the API server the request's weights and adapter, which it records for a later failover.
+        """
         return self._models.take_report(req_id)
 
     def finish_request(self, request: Request) -> None:

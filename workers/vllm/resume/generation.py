@@ -1,4 +1,7 @@
-"""Passes the results of one stream to vLLM's parsers: first those of its earlier output, and then new ones, which it records."""
+"""Feeds a response's ``RequestOutput`` objects to vLLM's HTTP handlers, so that the response can resume elsewhere.
+
+Output from a previous instance is replayed first. New output follows, and is recorded for the router.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ class Sample:
     Attributes:
         state: vLLM's ``RequestState``.
         num_recorded: The number of the sequence's output tokens that are in the trail.
-        reports: The scheduler's reports of weights that apply to later tokens, each with the number of tokens that precede it.
+        reports: The scheduler's reports of the weights and adapter for tokens that are not in the trail yet. Each is paired with
+            the index of the first output token to which it applies.
         has_stale_kv: Whether the latest recorded token was computed with KV from replaced weights.
     """
 
@@ -39,15 +43,16 @@ class Sample:
 
 @dataclass(slots=True)
 class Prompt:
-    """One call of ``generate``.
+    """The state of one prompt of a resumable response, which corresponds to one call of ``AsyncLLM.generate``.
 
     Attributes:
-        cached: Its cache hits on the instance that first served it.
-        parsers: The settings that parse its response.
-        forget_media: Called if vLLM rejects it before any sample is submitted.
+        cached: The numbers of cached and newly cached prompt tokens on the instance that first served the prompt.
+        parsers: The server's reasoning and tool parser settings that apply to the response.
+        forget_media: Makes the API server send the prompt's media again. It is called if no sample reaches the engine.
         resolved: Its prompt digest and sampling settings, once its first sample has been submitted.
         computation: The model and settings behind its latest recorded token, unless another instance produced that token.
-        replayed: The result of each earlier output, or None if it has none, by the output's position in the stream.
+        replayed: The ``RequestOutput`` from replaying each output of the previous instance, or None if the replay produced none.
+            The key is the output's position in the stream.
     """
 
     index: int
@@ -71,9 +76,10 @@ class Prompt:
 
 @dataclass(slots=True)
 class Generation:
-    """The ``generate`` calls of one response.
+    """The ``AsyncLLM.generate`` calls of one HTTP response, one for each of its prompts.
 
-    Their results reach the parsers one at a time, so that outputs are recorded in the order of the client's events.
+    Their results reach vLLM's HTTP handler one at a time, so that outputs are recorded in the order in which the client gets
+    them.
     """
 
     name: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -85,12 +91,15 @@ class Generation:
 async def follow(
     stream: Stream, generation: Generation, call: Prompt, results: AsyncGenerator[Any, None], *, is_recorded: bool
 ) -> AsyncGenerator[Any, None]:
-    """Yield the results of a prompt's earlier outputs, and then record and yield those from the engine."""
+    """Yield a prompt's replayed results from its previous instance, and then this engine's new ``results``.
+
+    If ``is_recorded`` is set, the new results are also recorded in ``stream``, so that another instance can resume after them.
+    """
     turn = generation.turn
     async with aclosing(results):
         try:
-            # Await the engine's first result before replaying, because the earlier outputs are collected when the request is
-            # submitted.
+            # Await the engine's first result before yielding the previous instance's outputs. This await submits the request, and
+            # only the submission fills ``call.replayed``.
             result = await anext(results, None)
             for position, earlier in sorted(call.replayed.items()):
                 async with turn:
@@ -122,7 +131,10 @@ async def follow(
 
 
 def _set_cached(result: Any, call: Prompt) -> Any:
-    """Report the cache hits of the instance that first served the prompt, because a resumed prompt may hit in full."""
+    """Set a result's cached-token counts to those of the instance that first served the prompt.
+
+    This instance's counts would mislead the client, because a resumed prompt may be cached in full.
+    """
     if call.cached is not None:
         result.num_cached_tokens, result.num_cache_creation_tokens = call.cached
     return result

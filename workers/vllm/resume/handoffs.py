@@ -1,8 +1,8 @@
-"""Schedules the prefill requests that hand off the KV of moving requests, which meanwhile still run in this engine.
+"""Schedules the hand-offs of running requests that a router moves from this engine to another instance.
 
-Such a prefill finds the KV in the prefix cache and takes one step. The router waits only seconds, and then has the target compute
-everything again. So it goes to the head of the queue. If the batch is full, the moving request is preempted to make room, and
-continues from the prefix cache a few steps later.
+To get such a request's KV, the router sends a prefill request with the same tokens, which hits the prefix cache and takes one
+step. The router waits only seconds before it has the target recompute everything, so this prefill goes to the head of the queue.
+If the batch is full, the moving request is preempted to make room, and continues from the prefix cache a few steps later.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from kvferry.workers.vllm.compat.requests import may_reuse_kv
 from kvferry.workers.vllm.compat.scheduling import Queues, is_queued, is_running
 from kvferry.workers.vllm.compat.types import Request
 
-# A moving request may be preempted several times, because its hand-off's prefill cannot run while a store lookup is pending.
+# How often a request that is moving to another instance may be preempted to make room for the prefill that hands off its KV. Once
+# may not be enough, because that prefill cannot run while its store lookup is pending.
 _MAX_PREEMPTIONS = 3
 
 
@@ -25,18 +26,23 @@ class _Move:
 
 
 class MoveHandoffs:
-    """Schedules the prefills that hand off moving requests ahead of all others.
+    """Gives priority to the prefill requests that hand off the KV of running requests which move to another instance.
 
-    ``may_preempt`` says that the prefix cache keeps all of a preempted request's full blocks.
+    ``may_preempt`` allows preempting a moving request to make room in the batch. Set it only if the prefix cache keeps all of a
+    preempted request's full blocks.
     """
 
     def __init__(self, queues: Queues, *, may_preempt: bool) -> None:
         self._queues = queues
         self._may_preempt = may_preempt
-        self._moves: dict[str, _Move] = {}  # Each move is keyed by the request ID of its prefill.
+        # The requests that are moving to another instance, keyed by the ID of the prefill request that hands off their KV.
+        self._moves: dict[str, _Move] = {}
 
     def add_request(self, prefill: Request, num_outputs: int) -> None:
-        """Match a new prefill, whose prompt ends with ``num_outputs`` output tokens, to the running request that it moves."""
+        """Find the running request whose KV a new ``prefill`` request will hand off to another instance, and track the pair.
+
+        The prefill's prompt is that request's prompt followed by its first ``num_outputs`` output tokens.
+        """
         for request in self._queues.list_started():
             if _has_produced(request, prefill, num_outputs):
                 self._moves[prefill.request_id] = _Move(prefill, request)
@@ -47,14 +53,14 @@ class MoveHandoffs:
         self._moves.pop(req_id, None)
 
     def make_room(self) -> None:
-        """Let the queued prefills run next. Call this between two steps."""
+        """Put the prefills that hand off moving requests at the head of vLLM's queue. Call this between two steps."""
         if not self._moves:
             return
         queued = [move for move in self._moves.values() if is_queued(move.prefill)]
         if not queued:
             return
         self._queues.remove([move.prefill for move in queued])
-        # A running prefill passes its place in the batch to the next one, so no preemption is needed.
+        # If one move's prefill is already running, the next one gets its place in the batch, so no preemption is needed.
         has_place = any(is_running(move.prefill) for move in self._moves.values())
         # Nothing is preempted while a request with loaded KV waits, because that request would take the freed place and keep it.
         if self._may_preempt and not has_place and self._queues.is_batch_full and not self._queues.has_loaded_requests:
@@ -64,7 +70,8 @@ class MoveHandoffs:
 
     def _preempt_one(self, moves: list[_Move]) -> None:
         for move in moves:
-            # After a weight update, the connector hides a request's KV from the prefix cache by changing its salt.
+            # A changed cache salt means that a weight update has hidden the request's KV from the prefix cache. Such a request is
+            # not preempted, because its prefill could not hand that KV off.
             is_stale = move.moving.cache_salt != move.prefill.cache_salt
             is_cached = may_reuse_kv(move.moving) and not is_stale
             if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:

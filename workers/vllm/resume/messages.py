@@ -11,12 +11,17 @@ from typing import Any
 import msgspec
 
 KEY = "kvferry_proof"
-"""The key of an encoded :class:`ModelOrder` in a request's ``extra_args``, and of a :class:`ModelReport` in an output's
-``kv_transfer_params``. The values are bytes, which no client can express in JSON."""
+"""The key under which the API server and the scheduler exchange messages about a request's weights and adapter.
+
+A :class:`ModelOrder` travels in a request's ``extra_args``, and a :class:`ModelReport` in an output's ``kv_transfer_params``. The
+values are bytes, so that no client can forge one in JSON.
+"""
 
 
 class ModelOrder(msgspec.Struct, frozen=True):
-    """Asks the scheduler to report the weights and adapter that compute a request, and to refuse it if they differ from these.
+    """Asks the scheduler to report the weights and LoRA adapter that compute a request.
+
+    The scheduler refuses the request if they differ from ``weights`` and ``adapter``, which its previous instance used.
 
     Attributes:
         stream: An ID that all sequences of one response share.
@@ -31,7 +36,10 @@ class ModelOrder(msgspec.Struct, frozen=True):
 
 
 class ModelReport(msgspec.Struct, frozen=True):
-    """The weights and adapter that produce a request's tokens from this output on, or the ``difference`` that refused it."""
+    """Tells the API server which weights and LoRA adapter produce a request's tokens from this output on.
+
+    If the scheduler has refused to resume the request, ``difference`` gives the reason instead.
+    """
 
     weights: str = ""
     adapter: str = ""
@@ -49,7 +57,10 @@ def read_order(extra_args: Mapping[str, Any] | None) -> ModelOrder | None:
 
 
 def take_report(output: Any) -> ModelReport | None:
-    """Remove the report from an ``EngineCoreOutput``, whose other ``kv_transfer_params`` go to the client."""
+    """Remove and return the scheduler's report of weights and adapter in an ``EngineCoreOutput``, or return None.
+
+    It must be removed, because the output's ``kv_transfer_params`` go to the client.
+    """
     params = output.kv_transfer_params
     if not params or not isinstance(params.get(KEY), bytes):
         return None

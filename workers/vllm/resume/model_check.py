@@ -1,8 +1,8 @@
-"""Reports which weights and adapter produce a request's tokens, and refuses to resume output that other ones have produced.
+"""Reports which weights and adapter produce a request's tokens, and refuses to resume a request under different ones.
 
-A resumed request is checked before it gets any blocks, which spares a transfer or a prefill. But the model can change while the
-request waits, and the ranks load an adapter only in the step that needs it. So the check that counts follows each of its steps,
-up to that of its first token, and comes before vLLM takes that token.
+A resumed request is first checked before it gets any blocks, so that a refusal wastes no transfer or prefill. But the weights can
+change while the request waits, and the ranks load an adapter only in the step that needs it. The check is therefore repeated
+after each of the request's steps until it has a new token, and runs before vLLM emits that token.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class _Sequence:
     """A request for which the API server wants to know the weights and adapter.
 
     Attributes:
-        adapter_id: ``BASE`` without an adapter.
-        cache_salt: Its salt on arrival. The connector replaces that when the request's KV becomes stale.
-        first_step: The step for which it has last been looked up in the caches, when it had no KV.
+        adapter_id: The ID of the request's LoRA adapter, or 0 if it has none.
+        cache_salt: The request's cache salt on arrival. The connector changes the salt when a weight update makes its KV stale.
+        first_step: The number of the first step in which the request may have KV. A later weight change makes that KV stale.
     """
 
     order: ModelOrder
@@ -109,21 +109,24 @@ class ModelCheck:
         return dict(self._refusals), {req_id: self._describe(self._sequences[req_id]) for req_id in scheduled}
 
     def add_reports(self, outputs: Iterable[Any], reports: dict[str, ModelReport]) -> None:
-        """Attach the reports to the ``EngineCoreOutput`` of each request that has produced a token."""
+        """Add each request's report of its weights and adapter to its ``EngineCoreOutput``, if that has a new token."""
         for output in outputs:
             req_id = output.request_id
             if req_id not in reports or not output.new_token_ids:
                 continue
             output.kv_transfer_params = (output.kv_transfer_params or {}) | encode(reports[req_id])
             self._unreported.discard(req_id)
-            # Once one sample has a new token, the source instance ends the whole response, so its other samples must not be
-            # refused.
+            # Stop checking all samples of this response. Once one has a new token here, the previous instance ends the whole
+            # response, so refusing another sample would lose it.
             if req_id in self._unproven:
                 order = self._sequences[req_id].order
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether the request's weights and adapter are known before it has run, as a prefill's first token requires."""
+        """Return whether a request's weights and adapter can be reported before it has run, or need no report.
+
+        Only then may the request emit the first token that its prefill instance sampled.
+        """
         if (sequence := self._sequences.get(req_id)) is None:
             return True
         if req_id in self._unproven or self._timeline.has_pending_changes:
@@ -131,7 +134,10 @@ class ModelCheck:
         return all(self._timeline.get_name(part) is not None for part in (BASE, sequence.adapter_id))
 
     def take_report(self, req_id: str) -> dict[str, Any]:
-        """Return the ``kv_transfer_params`` that name the model of a prefill's first token, or {} if no report is wanted."""
+        """Return the ``kv_transfer_params`` that report a request's weights and adapter, or {} if it is not resumable.
+
+        They are emitted with the first token that the request's prefill instance sampled.
+        """
         if (sequence := self._sequences.get(req_id)) is None:
             return {}
         self._unreported.discard(req_id)
@@ -160,6 +166,7 @@ class ModelCheck:
         is_loaded = has_run or self._timeline.get_name(sequence.adapter_id) is not None
         if difference := find_model_difference(earlier, own.weights, own.adapter if is_loaded else earlier.adapter):
             self.refuse(req_id, difference)
-        elif own.has_stale_kv:  # The engine has the right model now, but had another one while the request already held KV.
+        elif own.has_stale_kv:
+            # Refuse the request although the weights match now, because some of its KV may come from the ones that they replaced.
             had_other_weights = self._timeline.is_stale(BASE, sequence.first_step)
             self.refuse(req_id, Difference.WEIGHTS if had_other_weights else Difference.ADAPTER)

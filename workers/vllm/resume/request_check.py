@@ -19,7 +19,8 @@ from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.timeline import draw_unknown_name
 
 _WATERMARK_FIELDS = ("algorithm", "alpha", "context_width", "deduplicate_contexts", "deduplicate_contexts_max_history", "prf")
-# These prompt fields describe the tokens that this server has rendered, so they are dropped when the tokens are replaced.
+# These fields of a prompt describe this server's tokenization, so they are dropped when a resumed request takes the tokens of its
+# previous instance.
 _PER_TOKEN_FIELDS = ("prompt_echo_mask", "prompt_token_offsets")
 
 
@@ -44,7 +45,10 @@ class RequestCheck:
         }
 
     def adopt_prompt(self, prompt: Any, tokens: list[int]) -> Any:
-        """Return a rendered ``prompt`` with other ``tokens``, or unchanged if they cannot replace it."""
+        """Return a rendered ``prompt`` with its token IDs replaced by the ``tokens`` that the previous instance used.
+
+        The prompt is returned unchanged if it is not plain text, or if ``tokens`` is empty or not within the vocabulary.
+        """
         is_text = isinstance(prompt, dict) and prompt.get("type") == "token"
         if not is_text or not tokens or min(tokens) < 0 or max(tokens) >= self._vocab_size:
             return prompt
@@ -54,7 +58,7 @@ class RequestCheck:
     def adopt_sampling(self, params: Any, earlier: Computation) -> None:
         """Give ``params`` the token limit and sampling settings of the previous instance.
 
-        Invalid values are skipped, and :meth:`find_difference` then reports the mismatch.
+        If any value is invalid here, ``params`` stays unchanged, and the request is later refused because its settings differ.
         """
         adopt_sampling(params, earlier.sampling, earlier.max_tokens, self._vocab_size)
 
@@ -63,7 +67,7 @@ class RequestCheck:
         if body is not None and not hasattr(body, "tools"):
             return {}
         settings = {"reasoning parser": self._engine.structured_outputs_config.reasoning_parser}
-        # The reasoning parser reads the chat template's defaults to know whether the output starts as reasoning.
+        # Include the chat template's thinking defaults, which tell the reasoning parser whether the output starts as reasoning.
         if settings["reasoning parser"]:
             defaults = getattr(self._flags, "default_chat_template_kwargs", None) or {}
             given = getattr(body, "chat_template_kwargs", None) or {}
@@ -77,7 +81,7 @@ class RequestCheck:
     def describe(self, request: Any, parsers: Mapping[str, str]) -> Computation:
         """Return the prompt digest, token limit and settings of an ``EngineCoreRequest``.
 
-        The scheduler adds weights and adapter.
+        The result's weights and adapter are left empty, and are filled in later from the scheduler's report.
         """
         params = request.sampling_params
         media = self._media.identify(request)

@@ -15,7 +15,10 @@ from kvferry.workers.vllm.compat.types import Request, VllmConfig
 __all__ = ["PARAM", "OutputRestorer", "can_continue"]
 
 PARAM = "earlier_output"
-"""The key of a resumed request's earlier tokens in ``kv_transfer_params``. Only the API server's plug-in sets it."""
+"""The key in ``kv_transfer_params`` of the tokens that a resumed request has generated on its previous instance.
+
+Only kvferry's API server plug-in sets it, and it removes a client's value.
+"""
 
 
 def can_continue(engine: VllmConfig, tokens: object, num_prompt_tokens: int, max_tokens: float) -> bool:
@@ -64,7 +67,7 @@ class OutputRestorer:
     def prepare(self, request: Request) -> bool:
         """Advance a resumed request's grammar over its earlier output, and return whether the request may be scheduled.
 
-        vLLM gets here only once the grammar is compiled.
+        The grammar is ready by then, because vLLM tries to schedule a request only after compiling its grammar.
         """
         if request.request_id not in self._unparsed:
             return True

@@ -1,4 +1,7 @@
-"""Records and replays the outputs of requests in vLLM's API server, between its engine client and its parsers."""
+"""Records the output of requests in vLLM's API server, and replays it when a request resumes from another instance.
+
+It hooks in between ``AsyncLLM`` and the HTTP handlers, so that their tool and reasoning parsers see the replayed output too.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ _LAST_RESPONSE_EVENTS = (b"event: response.completed\n", b"event: response.incom
 
 
 class ServerAdapter:
-    """The :class:`~kvferry.workers.resume.middleware.Adapter` for the vLLM whose FastAPI application has ``state``."""
+    """Connects the middleware that resumes responses to vLLM's API server, whose FastAPI application has ``state``.
+
+    It implements :class:`~kvferry.workers.resume.middleware.Adapter`.
+    """
 
     def __init__(self, state: Any) -> None:
         self._state = state
@@ -89,7 +95,7 @@ class ServerAdapter:
         if prompt.resolved is None:
             return None
         states = [sample.state for sample in prompt.samples.values()]
-        # No snapshot is possible while some of the request's samples are still being submitted.
+        # The output so far cannot be captured while some of the request's ``n`` samples are still being submitted.
         if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):
             return None
         outputs = tuple(map(_read_output, states))
@@ -97,12 +103,12 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # Process the samples that are still running last, because they have the latest weights.
+        # Process finished samples first, so that the snapshot names the weights of a running sample, which are the most recent.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
         hits = ((state.num_cached_tokens, state.num_cache_creation_tokens) for state in states)
-        # vLLM reports the cache hits of the sample that has the fewest.
+        # Use the cached-token counts of the sample with the fewest hits, as vLLM does in its response.
         outputs[0].cached = prompt.cached or min(hits, key=itemgetter(0))
         num_tokens = sum(len(each.tokens) for each in outputs)
         has_finished = any(each.finish_reason for each in outputs)
@@ -112,7 +118,10 @@ class ServerAdapter:
         """Do nothing. On vLLM, a moving request's KV is in the prefix cache, from which a prefill request hands it off."""
 
     def note_event(self, stream: Stream, event: bytes) -> None:
-        """Give the items of a stored response the IDs that the client knows, by which its next request refers to them."""
+        """When a resumed Responses API stream ends, give vLLM's stored copy of the response the IDs that the client has seen.
+
+        The previous instance chose those IDs, and the client's next request refers to them.
+        """
         store = getattr(getattr(self._state, "openai_serving_responses", None), "response_store", None)
         if not store or not event.startswith(_LAST_RESPONSE_EVENTS):
             return
@@ -140,8 +149,8 @@ class ServerAdapter:
             generation.num_replayed = len(stream.earlier_outputs)
         else:
             cached = next((each.cached for each in stream.earlier_outputs if each.prompt == index), None)
-            # The earlier sampling settings are adopted here already, because the detokenizer reads them and the Responses API
-            # echoes them.
+            # Apply the previous instance's sampling settings before calling ``generate``, because the detokenizer reads them and
+            # the Responses API echoes them.
             if earlier:
                 self._check.adopt_sampling(sampling_params, earlier)
         parsers = self._check.list_parsers(compat.find_api_request())
@@ -154,7 +163,8 @@ class ServerAdapter:
         """Send one sequence to the engine with its earlier output, unless it has finished or is refused."""
         stream = CURRENT.get()
         state = self._processor.request_states.get(request.request_id)
-        if PARAM in _get_transfer_params(request):  # A client must not supply earlier output itself.
+        # Drop any earlier output tokens that a client has put into kv_transfer_params. Only this plug-in may set them.
+        if PARAM in _get_transfer_params(request):
             compat.set_transfer_params(request, lambda params: params.pop(PARAM))
         if stream is None or state is None:
             await original(request)
@@ -185,7 +195,7 @@ class ServerAdapter:
         """Give a sequence its earlier sampling settings, and return why this API server cannot continue it, or None."""
         is_prefill = stream.action is Action.PREFILL
         if earlier := stream.get_earlier_computation(call.index):
-            # The settings are adopted again, because vLLM has added its own stop tokens since the call of ``generate``.
+            # Apply the previous instance's sampling settings a second time, because vLLM has since added its own stop tokens.
             if not is_prefill:
                 self._check.adopt_sampling(request.sampling_params, earlier)
             call.resolved = call.resolved or self._check.describe(request, call.parsers)
@@ -213,7 +223,7 @@ class ServerAdapter:
         return True
 
     def _take_reports(self, original: Callable[..., Any], /, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
-        """Remove the scheduler's reports from the outputs of a step, before vLLM processes them."""
+        """Remove the scheduler's reports of weights, adapters and refusals from a step's outputs, before vLLM sees them."""
         for output in outputs:
             if output.kv_transfer_params is None or (report := take_report(output)) is None:
                 continue
@@ -221,8 +231,8 @@ class ServerAdapter:
                 continue
             if report.difference:
                 sample.state.queue.put(compat.build_refusal(report.difference))
-                # An empty ID makes vLLM skip the output. Removing it would misalign the log probabilities, which are matched by
-                # position.
+                # Clear the request ID so that vLLM skips this refused request's output. Removing the output from the list would
+                # misalign the log probabilities, which are matched by position.
                 output.request_id = ""
             else:
                 sample.reports.append((sample.state.detokenizer.num_output_tokens(), report))
@@ -235,7 +245,8 @@ class ServerAdapter:
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
-        # Without streaming, only the last sample of a request to finish produces a result.
+        # Close the output stream only if the whole request has finished. Without streaming, a sample gives no result while other
+        # samples are unfinished.
         if result.finished if result else state.parent_req is None:
             compat.end_results(state)
         return False
@@ -272,7 +283,10 @@ def _read_output(state: Any) -> Output:
 
 
 def _select_sample(index: int, params: dict[str, Any]) -> None:
-    """Leave only one sample's hand-off in the transfer parameters of a moving request."""
+    """Replace the ``kv_transfer_params`` of a request that moves here with those for its sample ``index``.
+
+    With ``n`` above 1, each sample can have its own hand-off. A sample without one keeps the request's parameters.
+    """
     if (own := params.pop(OTHER_SAMPLES).get(str(index))) is not None:
         params.clear()
         params.update(own)

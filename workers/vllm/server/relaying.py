@@ -57,7 +57,7 @@ class Relay:
             await self._app(scope, receive, send)
 
     async def _abort_everywhere(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Repeat an abort on the other servers if this one accepts it, and respond after them."""
+        """Serve an abort request, and repeat it on the other API servers if it succeeds here. Respond once they are done."""
         parts: list[bytes] = []
 
         async def record() -> Message:
@@ -78,7 +78,8 @@ class Relay:
             response_id = match[1]
         elif scope["path"].endswith("/v1/responses"):
             body, receive = await read_body(receive)
-            with suppress(msgspec.DecodeError, ValueError, RecursionError):  # vLLM rejects a malformed body itself.
+            # Ignore a malformed body here, because vLLM's handler will reject it.
+            with suppress(msgspec.DecodeError, ValueError, RecursionError):
                 response_id = msgspec.json.decode(body, type=_Turn).previous_response_id
         owner = None
         if response_id and not await self._has_response(response_id):
@@ -102,5 +103,5 @@ class Relay:
 
 
 def _export(scope: Message) -> Message:
-    """Return a request's scope without the objects of this process."""
+    """Return the fields of a request's ASGI scope that can be sent to another API server process."""
     return {key: scope[key] for key in _SCOPE_KEYS if key in scope}

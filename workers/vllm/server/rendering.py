@@ -1,4 +1,7 @@
-"""Serves :mod:`kvferry.common.protocol.rendering`, from which routers learn the tokens of a request on any API."""
+"""Serves the routes on which routers have a request of any API tokenized.
+
+:mod:`kvferry.common.protocol.rendering` defines them.
+"""
 
 from __future__ import annotations
 

@@ -24,11 +24,13 @@ def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> async
     gate = guard_api_server(num_servers)
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        # After SIGINT the shutdown gate is still closed, and would block the SIGTERM with which vLLM now stops its engine.
+        # Stop deferring SIGTERM in the instance's processes. After a SIGINT they still defer it, and vLLM is about to stop its
+        # engine with that signal.
         gate.open()
         original(*args, **kwargs)
         if not ends_requests_at_shutdown(client):
-            with suppress(RuntimeError):  # The event loop may already be closed.
+            # Ignore the RuntimeError that is raised if the API server's event loop has already closed.
+            with suppress(RuntimeError):
                 loop.call_soon_threadsafe(abort_all, client.output_processor)
 
     intercept(client, "shutdown", shut_down)
@@ -46,7 +48,7 @@ async def _hold(gate: ShutdownGate, client: Any, departure: Departure) -> None:
 
 
 async def _leave(gate: ShutdownGate, client: Any, departure: Departure) -> None:
-    # The shutdown gate is polled, because another process of the instance may get the signal.
+    # Poll the shared shutdown state, because the SIGTERM may go to another process of the instance.
     while not gate.is_leaving:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
     log.info("stopping once routers' requests have moved or finished (%d here); signal again to stop now", departure.num_requests)

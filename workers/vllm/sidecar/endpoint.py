@@ -17,14 +17,14 @@ __all__ = ["ConnectorEndpoint"]
 
 
 class ConnectorEndpoint(RankEndpoint):
-    """Serves ``services`` and calls peers. Run its coroutines on the transfer agent's event loop.
+    """Serves a rank's hand-off RPCs and calls its peers. Run its coroutines on the rank's event loop.
 
     Attributes:
         address: The HOST:PORT at which peers reach this rank. Empty until it is known.
-        is_direct: Whether that is the rank's own listener.
-        pool_dir: The socket directory of the rank's transfer pool, once it is known.
+        is_direct: Whether ``address`` is the rank's own TCP listener instead of its sidecar's.
+        pool_dir: The socket directory of the sidecar's block pool for this rank's hand-offs, once it is known.
         store_dir: The socket directory of the rank's store pool, if its sidecar has one.
-        is_store_shared: Whether that is the shared pool that the rank asked for.
+        is_store_shared: Whether the sidecar has granted the rank's request to share one store pool with other ranks.
     """
 
     def __init__(self, settings: Settings, rank: OpenRank, services: Services) -> None:

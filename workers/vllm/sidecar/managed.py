@@ -40,7 +40,8 @@ def start_sidecar(
     host = get_host_address()
     token = derive_token(engine.instance_id)
     suffix = ""
-    # Ranks that Ray or torchrun starts have no common parent, and vLLM does not tell on which hosts they are.
+    # Ranks that Ray or torchrun starts exchange their hosts and agree on a socket directory, because they have no common parent
+    # process and vLLM does not say where they run.
     if parallel.distributed_executor_backend not in ("mp", "uni"):
         tokens, places = zip(*gather_from_ranks((token, (socket.gethostname(), host, _identify_temp_dir()))), strict=True)
         num_hosts = count_hosts(places)
@@ -54,7 +55,8 @@ def start_sidecar(
         settings = replace(settings, socket_dir=Path(f"{locate_scratch(token)}{suffix}"))
     has_own_sidecar = settings.has_daemon_per_engine
     is_owner = settings.has_daemon_per_rank or topology.get_local_rank(has_own_sidecar=has_own_sidecar) == 0
-    # With hybrid load balancing, each host has an API server for its engines.
+    # Find out whether this is its API server's first engine. With hybrid load balancing each host has its own API server, so the
+    # index on the host decides.
     is_first_engine = not (topology.local_dp_index if parallel.data_parallel_hybrid_lb else topology.dp_rank)
     name = "" if is_first_engine and topology.rank == 0 else f"r{topology.server_rank}"
     facts = EngineFacts(host, role, find_api_server(sys.argv, topology.dp_index), name)
@@ -65,13 +67,20 @@ def start_sidecar(
 
 
 def count_hosts(places: Sequence[object]) -> int:
-    """Return the number of hosts, given each rank's, if all have equally many consecutive ranks. Otherwise return 0."""
+    """Return the number of distinct hosts in ``places``, which has the host of each rank.
+
+    The result is 0 unless every host has the same number of ranks, and those are consecutive.
+    """
     runs = [len(list(ranks)) for _, ranks in groupby(places)]
     return len(runs) if len(runs) == len(set(places)) and len(set(runs)) == 1 else 0
 
 
 def find_role(transfer: Any, parent: Any) -> Role:
-    """Return the instance's role: the first ``kv_role`` other than kv_both of this connector, its siblings or its parent."""
+    """Return whether the instance does prefill, decode or both.
+
+    The first ``kv_role`` other than kv_both decides: that of this connector, then those of a MultiConnector's children, and then
+    the MultiConnector's own.
+    """
     siblings = (
         [*(child.get("kv_role") for child in parent.kv_connector_extra_config["connectors"]), parent.kv_role] if parent else []
     )

@@ -1,7 +1,7 @@
-"""A rank's event loop thread, with its sidecar connection and its hand-off engine.
+"""Runs the thread on which a rank keeps its sidecar connection and drives its hand-offs.
 
-The sidecar can appear or disappear at any time, but the KV cache moves only between steps. A lost sidecar may still write to its
-shared memory, the arena, so its hand-offs end only once the cache has left it.
+The sidecar can appear or disappear at any time, but the KV cache can move into or out of its shared memory only between steps. A
+disconnected sidecar may still write to that memory, so its hand-offs are reported as ended only once the cache has moved out.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ log = logging.getLogger(__name__)
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-# Timeout under concurrent dispatch, which includes the prefill. The router normally ends the request sooner.
+# The timeout of a load that starts before its prefill has finished, and so includes the prefill's time. The router normally ends
+# the request sooner.
 CONCURRENT_SECONDS = 300.0
 _STOP_SECONDS = 2.0
 
@@ -46,10 +47,10 @@ _STOP_SECONDS = 2.0
 class SidecarConnection(Session):
     """A rank's connection to its sidecar, shared by the engine thread and the event loop.
 
-    ``attachment`` is the session whose arena holds the KV cache, or None while the cache is in private memory.
+    ``attachment`` is the sidecar session whose shared memory holds the KV cache, or None while the cache is in private memory.
 
     Args:
-        connect: Returns the link of ``engine`` to a new session.
+        connect: Given a new sidecar session, returns the channel over which the hand-off ``engine`` exchanges messages with it.
         lost: Called when a session ends.
     """
 
@@ -94,7 +95,7 @@ class SidecarConnection(Session):
         await self.on_lost(None)
 
     def current(self) -> Attachment:
-        """Return the session that holds the KV cache. Raises PeerUnavailableError if there is none."""
+        """Return the sidecar session whose shared memory holds the KV cache. Raises PeerUnavailableError if there is none."""
         if self.attachment is None:
             raise PeerUnavailableError("the engine has no sidecar attached", where=Where(stage=Stage.HANDOFF))
         return self.attachment
@@ -110,8 +111,9 @@ class SidecarConnection(Session):
         report_on(OptionalFeature.HANDOFFS)
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
-        """Drop the session. The engine continues in private memory with local prefill."""
-        if _ is not None:  # The error parameter is named `_` although it is used, because that name is part of a released API.
+        """Drop the lost sidecar session. The engine then moves its KV cache to private memory and prefills prompts itself."""
+        # The error parameter is named `_` although it is used, because earlier kvferry releases published this signature.
+        if _ is not None:
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
             with self._engine.batch:
@@ -179,7 +181,10 @@ class Runtime:
         return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
 
     def notify(self, method: rpc.Rpc[RequestId, Empty], name: RequestId, addresses: Iterable[str]) -> None:
-        """Call Decline or Renew from any thread. After a failure, the prefill instance releases the KV in ``keep_seconds``."""
+        """Tell a prefill instance to free (Decline) or keep (Renew) the KV of the transfer ``name``, without waiting.
+
+        Any thread may call this. If the RPC fails, the prefill instance frees the KV when its ``keep_seconds`` have passed.
+        """
         for address in addresses:
             call = self.call(address, method, name, self.load_seconds)
             self.tasks.submit(call)

@@ -12,7 +12,10 @@ __all__ = ["EngineBlocks", "Noted"]
 
 
 class Noted(NamedTuple):
-    """A block that waits to be stored, with its hash in vLLM's prefix cache. A block without a hash is kept by a reference."""
+    """A block that waits to be stored, with its hash in vLLM's prefix cache at the time it was queued.
+
+    A changed hash shows that vLLM has reused the block. If a block has no hash, the connector takes a reference on it instead.
+    """
 
     block: KVCacheBlock
     hash: object
@@ -45,8 +48,9 @@ def _list_held(noted: Iterable[Noted]) -> list[KVCacheBlock]:
 class EngineBlocks:
     """The connector's references on the blocks of vLLM's ``pool``.
 
-    A block that waits for room in the store is held only if it must be, so that storing takes little memory from running
-    requests. A freed block keeps its content for as long as it keeps its hash.
+    A block that waits for room in the store gets a reference only if it has no prefix cache hash, so that storing takes little
+    memory from running requests. The others need none, because a freed block's content is intact as long as its hash is
+    unchanged.
     """
 
     def __init__(self, pool: BlockPool) -> None:
@@ -69,7 +73,10 @@ class EngineBlocks:
         return found[0] if found else None
 
     def note(self, blocks: Iterable[KVCacheBlock | None]) -> Sequence[Noted]:
-        """Remember complete blocks that are waiting to be stored, until :meth:`claim` or :meth:`forget`.
+        """Record the hashes of complete blocks that wait to be stored, so that their reuse by vLLM can be detected.
+
+        Blocks without a hash get a reference instead, which the caller must drop by passing the result to :meth:`claim` or
+        :meth:`forget`.
 
         An entry is None if its block has left the sliding window.
         """
@@ -82,9 +89,10 @@ class EngineBlocks:
         self.release(_list_held(noted))
 
     def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
-        """Take references on the remembered blocks from index ``first`` on, and return them.
+        """Take references on the blocks in ``noted`` from index ``first`` on, to write them to the store, and return them.
 
-        The result ends before the first block that vLLM has reused. All of ``noted`` is forgotten.
+        The result ends before the first block that vLLM has reused while it waited. The references that were taken when the
+        blocks were queued are dropped, so ``noted`` must not be used again.
         """
         intact = []
         for block, hash_ in noted[first:]:

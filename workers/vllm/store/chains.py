@@ -1,11 +1,12 @@
 """Says which of a prompt's blocks the store keeps, in which order and under which keys. Pure (no I/O).
 
-A prompt is hashed in *units*, the fewest tokens that end on a block boundary in every KV cache group. The groups with full
-attention form the *chain*, whose every prefix is usable. The other groups need only their window or state at a boundary, its
-*tail*, so a hit ends at the last boundary that has both. With one group, the chain's keys are the units' own.
-With a drafter, a unit's key also covers the ``lookahead`` tokens after it.
+A prompt is hashed in *units*, the fewest tokens that end on a block boundary in every KV cache group. The blocks of the
+full-attention groups form the *chain*, of which any prefix can be reused. To resume at the end of a unit, the other groups need
+only their sliding window or recurrent state there, called a *tail*. A hit therefore ends at the last unit for which both the
+chain and a tail are stored. With one group, a block's key is its unit's hash. With a draft model, a unit's hash also covers the
+``lookahead`` tokens after it.
 
-The derivation of the keys is stored data; see docs/reference/compatibility.md.
+Changing how the keys are derived would make stored blocks unreachable; see docs/reference/compatibility.md.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvferry.workers.vllm.cache.groups import Groups
 
 __all__ = ["Chains", "Entry"]
 
-# Derived keys are remembered for a conversation's next turn, in at most 20 MB.
+# Block keys are cached in chunks, so that a conversation's next turn need not derive them again. The cache takes up to 20 MB.
 _CHUNK_KEYS = 64
 _MAX_CHUNKS = 4096
 
@@ -48,8 +49,8 @@ class Chains:
         self.unit_tokens = lcm(*(group.block_tokens for group in members if not group.is_ring))
         full = [number for number in self.stored if not (members[number].window or members[number].chunk)]
         self.has_full_attention = bool(full)
-        # Peers are found by an unbroken prefix of blocks. A model without full attention therefore stores all blocks of one
-        # sliding-window group.
+        # The directory finds the peers that store a prompt by an unbroken prefix of its blocks. A model without full attention
+        # therefore stores all blocks of one sliding-window group.
         chained = full or [number for number in self.stored if not members[number].is_state][:1]
         self.tailed = tuple(number for number in self.stored if number not in chained)
         self.lookahead = groups.lookahead if chained else 0
@@ -68,7 +69,10 @@ class Chains:
         return max(0, num_tokens - self.lookahead) // self.unit_tokens
 
     def find_last_boundary(self, num_tokens: int) -> int:
-        """Return how many units of ``unit_tokens`` tokens have final KV, if the last of ``num_tokens`` tokens has no KV yet."""
+        """Return how many units of ``unit_tokens`` tokens can be stored for a sequence of ``num_tokens`` tokens.
+
+        Its last token does not count, because it has no KV yet.
+        """
         return min(self.count_units(num_tokens), (num_tokens - 1) // self.unit_tokens)
 
     def find_max_hit(self, num_tokens: int) -> int:
@@ -79,12 +83,15 @@ class Chains:
         return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
     def list_chain(self, first: int, end: int) -> list[Entry]:
-        """Return the blocks at the indices [first, end) of a prompt's chain of full-attention blocks."""
+        """Return the entries [first, end) of the list of a prompt's full-attention blocks, in the order that the store uses."""
         places = (divmod(index, len(self._unit)) for index in range(first, end))
         return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
 
     def list_chain_ids(self, tables: Sequence[Sequence[int]], first: int, end: int) -> list[int]:
-        """Return vLLM's IDs of the full-attention blocks between two boundaries, up to the first block that ``tables`` lack."""
+        """Return vLLM's IDs of the full-attention blocks from position ``first`` to ``end``, in units of ``unit_tokens``.
+
+        The result stops at the first block that the request's block ``tables`` lack.
+        """
         stride = len(self._unit)
         ids = [0] * ((end - first) * stride)
         num_found = len(ids)
@@ -97,7 +104,9 @@ class Chains:
         return ids[:num_found]
 
     def list_tail(self, boundaries: Iterable[int]) -> list[Entry]:
-        """Return the window and state blocks that are needed to resume at ``boundaries``.
+        """Return the sliding-window and recurrent-state blocks needed to resume a prompt at ``boundaries``.
+
+        A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
 
         They are in token order, so that the blocks which an earlier boundary has already stored come first.
         """
@@ -114,13 +123,16 @@ class Chains:
         return (entry.position + 1) * self.groups[entry.group].block_tokens
 
     def select_missing(self, entries: Iterable[Entry], num_cached: int, num_tokens: int) -> list[int]:
-        """Return the indices of the blocks that vLLM needs to resume after ``num_tokens`` tokens if it has ``num_cached``."""
+        """Return the indices of the ``entries`` needed to extend a cached prefix of ``num_cached`` tokens to ``num_tokens``."""
         needed = [group.find_needed(num_tokens) for group in self.groups]
         firsts = [max(span.start, num_cached // group.block_tokens) for span, group in zip(needed, self.groups, strict=True)]
         return [index for index, (group, position) in enumerate(entries) if firsts[group] <= position < needed[group].stop]
 
     def derive_chain_keys(self, units: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
-        """Return the keys of a prompt's full-attention blocks, given the hash of each of its ``units`` of tokens."""
+        """Return the keys of a prompt's full-attention blocks, given the hash of each of its ``units`` of tokens.
+
+        A unit is the fewest tokens that fill whole blocks in every KV cache group.
+        """
         if len(self._unit) == 1:
             return tuple(units)
         keys: list[BlockKey] = []
@@ -132,7 +144,8 @@ class Chains:
     def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
         """Return the store keys of ``entries``, given the hash of each of the prompt's ``units`` of tokens.
 
-        The last full-attention block of a unit has the unit's hash itself as its key, because routers look for that.
+        A unit is the fewest tokens that fill whole blocks in every KV cache group. Its last full-attention block has the unit's
+        hash itself as its key, because routers look prefixes up by these hashes.
         """
         keys = []
         for group, position in entries:
@@ -140,22 +153,32 @@ class Chains:
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            # A model with only recurrent states stores them under ordinary keys, because operators would otherwise have no
-            # prefixes to list.
+            # Mark the keys of sliding windows and recurrent states, to tell them from prefix blocks. A model with only recurrent
+            # states leaves them unmarked, because the store would otherwise list no prefixes for operators.
             keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
 
     def get_anchor(self, units: Sequence[BlockKey], boundary: int) -> BlockKey | None:
-        """Return the key of the full-attention block that precedes the window or state at ``boundary``, if the model has one."""
+        """Return the key of the last full-attention block before ``boundary``, or None if the model has only recurrent states.
+
+        The store links the sliding window or recurrent state at that position to this block. A boundary is a position in the
+        prompt, in units of ``Chains.unit_tokens`` tokens.
+        """
         return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
-        """Return one block for each prefix length in a range, whose presence shows that the window or state there is stored."""
+        """Return one block to probe for each prefix length from ``min_boundary`` to ``max_boundary`` units of ``unit_tokens``.
+
+        If the store has that block, it probably has the whole sliding window or recurrent state for that prefix.
+        """
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
         return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]
 
     def list_edges(self, boundary: int) -> list[Entry]:
-        """Return the blocks that slide out of their attention windows within one block boundary before or after ``boundary``."""
+        """Return the blocks that leave their sliding windows as a request grows from ``boundary - 1`` to ``boundary + 1``.
+
+        A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+        """
         edges = []
         for number in self.tailed:
             if (group := self.groups[number]).window and not group.is_state:
@@ -164,5 +187,8 @@ class Chains:
         return edges
 
     def _derive_chunk(self, units: tuple[BlockKey, ...]) -> tuple[BlockKey, ...]:
-        """Return the full-attention block keys for a run of hashes. They do not depend on its position, so they can be cached."""
+        """Return the full-attention block keys for consecutive prefix hashes of a prompt.
+
+        The keys depend only on the hashes, and not on their position in the prompt, so the result can be cached.
+        """
         return self.derive_keys(units, self.list_chain(0, len(units) * len(self._unit)))

@@ -1,7 +1,7 @@
 """Tracks stored blocks for vLLM's KV events, which cache-aware routers consume. Pure (no I/O).
 
-The store uses kvferry's block keys, while events use vLLM's block hashes, so each pool's index maps one to the other. The
-scheduler reports a block as stored while every pool has it.
+The store uses kvferry's block keys, while events use vLLM's block hashes, so the client of each store pool maps one to the other.
+An engine's ranks can use several pools, and the scheduler reports a block as stored only while every pool has it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def list_stored_blocks(
 ) -> tuple[StoredBlock, ...]:
     """Return the KV events that report a prompt's blocks of ``size`` tokens as stored.
 
-    ``names`` are their vLLM hashes, which the last blocks may lack.
+    ``names`` are vLLM's hashes of the prompt's leading blocks. Later blocks, which have no hash, get no event.
     """
     return tuple(describe_block(names, token_ids, size, namespace, index) for index in range(len(names)))
 
@@ -61,7 +61,7 @@ def describe_block(
 
 
 class RankBlockTracker:
-    """Maps the keys in one pool to vLLM hashes, and queues the changes."""
+    """Maps the block keys in one store pool to vLLM's block hashes, and queues an event for each stored or evicted block."""
 
     def __init__(self) -> None:
         self._names: dict[BlockKey, bytes] = {}
@@ -73,14 +73,18 @@ class RankBlockTracker:
         return [index for index in range(first, end) if keys[index] not in names]
 
     def stored(self, keys: Iterable[BlockKey], blocks: Iterable[StoredBlock]) -> None:
-        """Record blocks that are stored and held for a request."""
-        for key, block in zip(keys, blocks, strict=False):  # ``blocks`` is empty if events are disabled.
+        """Record that the store pool has the blocks with ``keys``, and queue an event for each that was not known yet."""
+        # The lengths may differ, because ``blocks`` is empty if KV events are disabled.
+        for key, block in zip(keys, blocks, strict=False):
             if key not in self._names:
                 self._names[key] = block.name
                 self._changes.append(block)
 
     def evicted(self, keys: Iterable[BlockKey], held: Collection[BlockKey]) -> None:
-        """Record evictions, except of keys in ``held``, which have been stored again since."""
+        """Queue eviction events for ``keys``.
+
+        Keys in ``held`` are skipped. A request is using those blocks, so they have been stored again since the eviction.
+        """
         for key in keys:
             if key in self._names and key not in held:
                 self._changes.append(EvictedBlock(self._names.pop(key)))
@@ -95,14 +99,17 @@ class RankBlockTracker:
         return tuple(self._names)
 
     def take(self) -> tuple[Change, ...]:
-        """Return and clear the queued changes, oldest first."""
+        """Return and clear the queued events of stored and evicted blocks, oldest first."""
         changes = self._changes
         self._changes = []
         return tuple(changes)
 
 
 class EventAggregator:
-    """Combines the store changes of ``ranks`` pools into events for the whole engine."""
+    """Combines the block events of an engine's store pools, so that a block counts as stored only while all pools have it.
+
+    ``ranks`` is the number of pools.
+    """
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
@@ -111,7 +118,10 @@ class EventAggregator:
         self._is_closed = False
 
     def follow(self, changes: Iterable[Change]) -> None:
-        """Apply changes reported by any rank."""
+        """Count the blocks that a pool has stored or evicted.
+
+        Queue an event when a block enters or leaves the set that all pools have.
+        """
         for change in () if self._is_closed else changes:
             before = self._stored[change.name]
             self._stored[change.name] += 1 if isinstance(change, StoredBlock) else -1

@@ -1,7 +1,8 @@
-"""Hashes prompts, and makes the calls that hold, seal and release their blocks in a store pool.
+"""Hashes prompts, and makes the RPCs that look up, allocate, commit and free their blocks in a store pool.
 
-The scheduler process runs the index of each pool on its host, so a lookup needs no engine step. On another host, the first of the
-pool's ranks runs it, and its requests and results travel with the engine's steps.
+An *index* is the client of one pool. The scheduler process runs the index of each pool on its host, so a lookup needs no engine
+step. For a pool on another host, the pool's first rank runs the index, and its requests and results travel with the engine's
+steps.
 """
 
 from __future__ import annotations
@@ -41,21 +42,23 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-# The timeout of a call must exceed the 4 s that the sidecar may spend restoring blocks.
+# The timeout of a store RPC. It must exceed the 4 s that the sidecar may spend fetching blocks from slower tiers.
 _CALL_SECONDS = 6.0
 _FOLLOW_AGAIN_SECONDS = 1.0
 _FLUSH_POLL_SECONDS = 0.0002
 # A lookup sends at most this many token IDs, to stay within the size limit of a message.
 _MAX_SHARD_TOKENS = 1 << 19
-# The directory lists only prefixes, and not which windows or states are stored. Peers are therefore asked for those at the last
-# few boundaries of the stored prefix.
+# The number of block boundaries, at the end of a stored prefix, for which peers are asked for a sliding window or recurrent
+# state. They must be asked, because the cluster's directory lists only prefixes.
 _NUM_REMOTE_TAILS = 2
-# A probe checks only one block of a sliding window, whose other blocks may be missing. Several boundaries may have to be tried.
+# The maximum number of positions at which a lookup tries to lease a local sliding window or recurrent state. One may not be
+# enough, because the preceding probe checks only one block of a window, and its others may be missing.
 _MAX_LOCAL_TAILS = 4
-# A conversation's last turn stored its window or state near the end of the stored prefix, so this many boundaries are probed
-# there first.
+# A lookup first searches this many block boundaries at the end of the stored prefix for a sliding window or recurrent state,
+# because that is where a conversation's previous turn has stored one.
 _NUM_NEAR_BOUNDARIES = 16
-# The IDs of the lookups for blocks that earlier releases stored, under keys which omit a drafter's lookahead tokens.
+# The IDs of a prompt's fallback lookups, for full-attention blocks and for windows or states. They use the keys of earlier
+# kvferry releases, which omit the later tokens on which a draft model's KV depends.
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -74,7 +77,10 @@ class _Part:
 
 @dataclass(slots=True)
 class _Prompt:
-    """A prompt whose blocks the pool holds. ``units`` are its prefix hashes, and ``last`` is the task of its latest operation."""
+    """A prompt for which a store pool keeps blocks allocated.
+
+    ``units`` are its prefix hashes. ``last`` is the task of its latest store operation, for which the next operation waits.
+    """
 
     find: Find
     units: Sequence[BlockKey] = ()
@@ -112,7 +118,10 @@ class Indexes:
             self._news.wait_for(lambda: self._report.answers or not self._num_pending, seconds)
 
     def wait_until_sent(self, seconds: float) -> None:
-        """Wait until the submitted operations have been sent to the sidecar. The event loop needs the caller to yield the GIL."""
+        """Wait up to ``seconds`` until the submitted store operations have been sent to the sidecar.
+
+        Waiting frees the GIL, which the event loop's thread needs to send them.
+        """
         with self._news:
             self._is_flushing = True
             self._tasks.submit(self._flush(seconds))
@@ -162,7 +171,7 @@ class Indexes:
 
 
 class _Calls:
-    """Calls a pool over its framed socket, or over gRPC if its sidecar is too old for that."""
+    """Makes RPCs to a store pool over kvferry's own Unix socket protocol, or over gRPC if the sidecar is too old for it."""
 
     def __init__(self, access: StoreAccess) -> None:
         self._directory = access.directory
@@ -255,7 +264,8 @@ class _Index:
                 await self._release(prompt)
         except KvferryError as error:
             log.debug("the KV store refused a request: %s", logs.shown(request=order.request, why=error))
-        except Exception:  # After any failure, the request's later operations, such as its release, must still run.
+        except Exception:
+            # Catch every error, because the request's later operations, such as freeing its store blocks, must still run.
             log.exception("KV store call failed: %s", logs.shown(request=order.request))
         # A failed lookup is answered too, because the request cannot be scheduled without a result.
         if isinstance(order, Find | Reserve):
@@ -296,14 +306,15 @@ class _Index:
         return answer
 
     async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
-        """Extend a hit with blocks that earlier releases stored under the keys ``units``, which omit a drafter's lookahead.
+        """Extend a store hit with blocks that earlier kvferry releases stored under the prefix hashes ``units``.
 
-        The last matching blocks may have been followed by other tokens, so they are left out. They are used only if no other
-        boundary has a stored window or state. The whole prefix would otherwise be lost for one token's draft KV, which cannot
-        change the output.
+        Those hashes omit the tokens after a block, on which a draft model's KV depends. The last matching blocks may thus have
+        wrong draft KV, and are normally left out. They are used if no earlier position has a stored sliding window or recurrent
+        state, because the whole prefix would otherwise be lost, and wrong draft KV cannot change the output.
         """
         chains = self._chains
-        # Round the start down to a whole object, because object storage finds a run of blocks only from its first block.
+        # Start the lookup at a multiple of RUN_BLOCKS. Object storage keeps that many blocks per object, and finds an object only
+        # by its first block.
         first = answer.hit * chains.blocks_per_unit // RUN_BLOCKS * RUN_BLOCKS
         part = self._add_part(prompt, _EARLIER_CHAIN, chains.derive_chain_keys(units)[first:])
         slots = await self._calls.call(api.LEASE, control.Lease(part.owner, part.keys, prompt.find.inputs.namespace))
@@ -326,7 +337,11 @@ class _Index:
     async def _find_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], min_hit: int, max_hit: int
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Lease the last stored window or state between two boundaries, and return its boundary and its blocks."""
+        """Find and lease the prompt's last stored sliding window or recurrent state from ``min_hit`` to ``max_hit``.
+
+        Return its boundary, or 0 if there is none, and its blocks in the pool. A boundary is a position in the prompt, in units
+        of ``Chains.unit_tokens`` tokens.
+        """
         remote = range(max_hit, 0, -1)[: 0 if prompt.find.skip_peer_fetch else _NUM_REMOTE_TAILS]
         num_left = _MAX_LOCAL_TAILS
         first_near = max(min_hit, max_hit + 1 - _NUM_NEAR_BOUNDARIES)
@@ -346,11 +361,15 @@ class _Index:
     async def _lease_last_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], boundaries: Collection[int]
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Lease the last complete window or state among ``boundaries``. Return its boundary, or 0, and its blocks."""
+        """Lease the last sliding window or recurrent state at ``boundaries`` that the store has in full.
+
+        Return its boundary, or 0 if there is none, and its blocks in the pool. A boundary is a position in the prompt, in units
+        of ``Chains.unit_tokens`` tokens.
+        """
         chains = self._chains
         find = prompt.find
         for boundary in sorted(boundaries, reverse=True):
-            # Chunked attention needs no earlier blocks where a chunk has just ended.
+            # There is nothing to lease where an attention chunk has just ended, because the next chunk needs no earlier blocks.
             if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):
                 return boundary, ()
             owner = self._add_part(prompt, part, keys).owner
@@ -377,7 +396,7 @@ class _Index:
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
-        # Mark the second lookup as a probe, so that the pool's hit statistics count the prompt only once.
+        # Mark the fallback lookup under earlier releases' keys as a probe, so that hit statistics count the prompt only once.
         if number in (_EARLIER_CHAIN, _EARLIER_TAIL):
             name = RequestId(PROBE_PREFIX + name)
         part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)
@@ -448,8 +467,8 @@ class _Index:
         try:
             while True:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
-                    # The stream of evictions starts with an empty batch, which means that any block not held for a request may be
-                    # gone.
+                    # An empty batch marks the start of the stream. Evictions before it may have been missed, so all known blocks
+                    # then count as evicted, except those that a request is using.
                     async for keys in evictions:
                         report_on(OptionalFeature.STORE_EVENTS)
                         evicted = keys or self._tracker.keys

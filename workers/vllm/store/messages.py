@@ -1,7 +1,8 @@
 """The messages between the store's planner, the client of each pool, and the ranks. Pure (no I/O).
 
-A pool holds a prompt's blocks in numbered *parts*. ``CHAIN`` has the full-attention blocks, and ``HIT_TAIL`` the window or state
-at which the hit ends. Each window or state that the prompt writes is a further part.
+A pool allocates a prompt's blocks in numbered sets, called *parts*. Part ``CHAIN`` has the full-attention blocks, and part
+``HIT_TAIL`` has the sliding window or recurrent state at the end of the store hit. Each window or state that the prompt writes is
+a further part.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ HIT_TAIL = 1
 
 @dataclass(frozen=True, slots=True)
 class Adapter:
-    """The LoRA adapter of a request, by this engine's ID and path. Hand-off digests and block keys cover its content."""
+    """A request's LoRA adapter, by its ID and path in this engine. KV is matched by the adapter's content, not by these."""
 
     id: int
     path: str
@@ -46,13 +47,15 @@ class Adapter:
 
 @dataclass(frozen=True, slots=True)
 class StoreAccess:
-    """How to call the pool that a rank is attached to.
+    """Tells the scheduler how to reach the KV store pool that a rank is attached to.
 
     Attributes:
-        pool: Names the pool and the lifetime of the engine's holds in it. Ranks that share both have equal values.
-        membership: See :class:`kvferry.control.Attached`. It is 0 with a sidecar that cannot share pools.
+        pool: Identifies the pool and the engine's session with it. Ranks that share both have equal values.
+        membership: The ID under which the pool keeps blocks allocated for this engine while any of its ranks is attached. It is 0
+            if the sidecar cannot share a pool among ranks.
         socket_id: Identifies the pool's socket file, so that another process can tell whether it sees the same one.
-        has_shards: Whether the sidecar needs a prompt's tokens to find what released versions stored for each rank.
+        has_shards: Whether lookups must include the prompt's tokens, so that the sidecar can also find the blocks that earlier
+            kvferry releases stored separately for each rank.
         num_ranks: The number of the engine's ranks that write each block together.
     """
 
@@ -70,10 +73,11 @@ class Inputs:
     """Everything besides the model that determines a prompt's KV.
 
     Attributes:
-        weights: The salt of the weight identity, which is empty for checkpoint weights.
-        media: Digests of media and embeddings, by the unit in which they begin.
-        adapter_digest: The content of ``adapter``, or "" if the engine has not loaded it and its files must be hashed.
-        earlier_media: With a lookahead, ``media`` as earlier releases hashed them, without it.
+        weights: The text that identifies the weights in block keys. It is empty for weights from checkpoint files.
+        media: Digests of media and embeddings, keyed by the index of the hashed block of tokens in which they begin.
+        adapter_digest: The hash of the LoRA adapter, or "" if the engine has not loaded it and its files must be hashed.
+        earlier_media: ``media`` as earlier kvferry releases computed it, to find their blocks. It is set only with a draft model
+            whose KV depends on later tokens, which those releases ignored.
     """
 
     namespace: Namespace
@@ -87,14 +91,14 @@ class Inputs:
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Asks a pool to look up and hold a prompt's stored prefix, and to allocate room for its other full-attention blocks.
+    """Asks a pool to find and lease a prompt's stored prefix, and to allocate room for its other full-attention blocks.
 
     Attributes:
         names: vLLM's hashes of the blocks, if they are to appear in KV events.
-        skip_restore: The engine has all the blocks and only writes.
-        skip_peer_fetch: The router chose to recompute whatever this host does not store.
-        generation: Increases whenever all KV events have been retracted.
-        number: Tells it from earlier lookups of the same request, whose answers may still arrive.
+        skip_restore: Whether to fetch nothing from slower tiers, because the engine has all the blocks and only writes them.
+        skip_peer_fetch: Whether to fetch nothing from peers, because the router chose to recompute what this host lacks.
+        generation: Counts the resets of the published KV events, so that events from a lookup before a reset can be ignored.
+        number: A sequence number, by which late responses to earlier lookups of the same request are recognized.
     """
 
     request: RequestId
@@ -109,7 +113,10 @@ class Find:
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Asks a pool to allocate room for a prompt's sliding windows and recurrent states at ``boundaries``."""
+    """Asks a pool to allocate room for a prompt's sliding windows and recurrent states at ``boundaries``.
+
+    A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+    """
 
     request: RequestId
     part: int
@@ -137,14 +144,16 @@ Order = Find | Reserve | Seal | Release
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One pool's response to a Find or a Reserve.
+    """One store pool's response to a prompt's lookup (:class:`Find`) or to an allocation (:class:`Reserve`).
 
     Attributes:
-        slots: The pool's blocks for the part, of which the first ``num_cached`` are filled. None if it cannot serve the part.
-        hit: For a Find, the last boundary at which the prompt can resume. ``tail`` has the window or state there.
+        slots: The IDs of the pool's blocks for the request, or None if the call failed. The first ``num_cached`` already have KV.
+        hit: For a lookup, the length of the reusable prefix, in units of the fewest tokens that fill whole blocks in all KV cache
+            groups. ``tail`` has the pool's blocks with the sliding window or recurrent state at its end.
         number: The sequence number of the prompt's lookup.
-        restored: See :class:`kvferry.control.Acquired`.
-        earlier: Blocks to read in place of the ``slots`` after the filled ones. An earlier release stored them under other keys.
+        restored: How many of the cached blocks the lookup fetched from disk, from peers and from object storage.
+        earlier: Blocks that extend the hit beyond ``num_cached``, which an earlier kvferry release stored under other keys. They
+            are read in place of the corresponding ``slots``.
     """
 
     pool: str
@@ -162,12 +171,13 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A read or write of the engine's ``blocks``, which every rank reports by its ``number``.
+    """A copy between the engine's KV ``blocks`` and the store. Every rank reports its result under ``number``.
 
     Attributes:
-        slots: Each pool's blocks for the last of ``blocks``. A pool that already has the first ones gets fewer.
-        adapter: The request's adapter, which must have the content ``adapter_digest``.
-        overlaps_step: For a read, whether the last step that computes, and all later ones, leave its blocks alone.
+        slots: For each store pool, the IDs of its blocks that correspond to ``blocks``. If a pool already has the first blocks of
+            a write, its list is shorter and corresponds to the end of ``blocks``.
+        adapter: The request's LoRA adapter. The copy fails on a rank where the adapter's hash is not ``adapter_digest``.
+        overlaps_step: Whether a read may start while the previous step still runs, because no queued kernel uses its blocks.
     """
 
     number: int
@@ -202,9 +212,10 @@ class StoreReport:
     """The results of pool calls and block copies, which the pools' clients and the ranks send to the planner.
 
     Attributes:
-        copies: The number of each copy that a rank has ended, and whether it succeeded.
-        changes: Changes for KV events, each with its :attr:`Find.generation`.
-        adapters: The content of the loaded adapters by ID, if that has changed. None stands for unknown content.
+        copies: The ID of each store read or write that a rank has ended, and whether it succeeded.
+        changes: Stored and evicted blocks for KV events. Each has the count of event resets at its lookup, so that stale ones can
+            be dropped.
+        adapters: The hash of each loaded LoRA adapter by ID, with None for an unknown hash. It is set only after a change.
     """
 
     answers: tuple[Answer, ...] = ()

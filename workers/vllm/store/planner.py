@@ -1,8 +1,8 @@
 """Decides once, for all ranks, which blocks each request reads from the store and writes to it. Pure (no I/O).
 
-While a request runs, each pool holds its stored prefix and room for its other full-attention blocks. A write is sealed, which
-makes it visible to lookups, when every rank has reported it, and a prompt is released only when none of its copies is running.
-After a failure, the request is recomputed.
+While a request runs, it leases its stored prefix in each store pool, and room for its other full-attention blocks. A write
+becomes visible to lookups (is *sealed*) when every rank has finished it. The leases end only when none of the request's reads or
+writes is running. If a read fails, the request is recomputed.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ Tables = Sequence[Sequence[int]]
 class _Prompt:
     """A prompt for which the store pools hold blocks, or have been asked to.
 
-    Its blocks form numbered *parts*: the *chain* of full-attention blocks, and each stored window or state.
+    Its blocks are allocated in numbered sets, called *parts*. One part is the *chain* of full-attention blocks, and each stored
+    sliding window or recurrent state is another.
 
     Attributes:
         answers: The pools' responses, by part and pool. A part is ready when all pools have answered.
         waiting: The blocks to write when their part is ready.
-        hit: The boundary at which the prompt can resume, or None until the chain is ready.
+        hit: The length of the stored prefix in units of ``Chains.unit_tokens`` tokens, or None while the lookup is pending.
         num_written: The number of the chain's blocks that are stored or being written.
         copies: The reads and writes whose results have not been applied yet, oldest first.
         is_usable: False once the prompt must not be read or written any more.
@@ -67,7 +68,11 @@ class _Prompt:
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    """A store read or write in progress. A write holds vLLM's ``blocks``, and sends ``seal`` when all ranks have finished."""
+    """A store read or write in progress.
+
+    A write keeps references on vLLM's ``blocks``. When all ranks have finished it, the message ``seal`` tells the pools to make
+    the written blocks visible to lookups.
+    """
 
     prompt: _Prompt
     num_ranks: int  # This many ranks have not reported the end of the copy yet.
@@ -79,7 +84,8 @@ class StorePlanner:
     """Plans each prompt's store reads and writes, from :meth:`look_up` to :meth:`finish`, for ``num_ranks`` ranks.
 
     Attributes:
-        pools: The pools that together hold a block. Empty while the store is unavailable.
+        pools: The names of the store pools of the engine's ranks. Each pool stores its ranks' share of every block. This is empty
+            while the store is unavailable.
     """
 
     def __init__(self, chains: Chains, blocks: EngineBlocks, num_ranks: int) -> None:
@@ -88,7 +94,7 @@ class StorePlanner:
         self._blocks = blocks
         self._num_ranks = num_ranks
         self._requests: dict[RequestId, _Prompt] = {}
-        # A prompt stays here until its blocks are released, even after its request ends.
+        # The prompts for which store pools keep blocks allocated, including those of ended requests whose writes are pending.
         self._prompts: dict[RequestId, _Prompt] = {}
         self._ready: list[tuple[_Prompt, int]] = []
         self._running: dict[int, _Running] = {}
@@ -129,25 +135,25 @@ class StorePlanner:
         return None if prompt is None else prompt.find.inputs
 
     def count_units(self, request: RequestId) -> int:
-        """Return the last block boundary that a request's lookup covers, or 0.
+        """Return the length of the prompt that a request's store lookup covers, in units of ``unit_tokens`` tokens.
 
-        A prompt with streaming input can grow beyond it.
+        The result is 0 if the request does not use the store. With streaming input, the prompt can since have grown longer.
         """
         prompt = self._requests.get(request)
         return 0 if prompt is None else self._chains.count_units(len(prompt.find.inputs.token_ids))
 
     def get_hit(self, request: RequestId) -> int | None:
-        """Return the block boundary up to which the store has a request's KV, or None while its lookup is pending."""
+        """Return the length of a request's stored prefix in units of ``unit_tokens``, or None while its lookup is pending."""
         prompt = self._requests.get(request)
         return 0 if prompt is None else prompt.hit
 
     def has_earlier_hit(self, request: RequestId) -> bool:
-        """Return whether a request's hit is under the keys of an earlier release, and so has to be stored again."""
+        """Return whether a request's store hit uses an earlier kvferry release's keys, so that it must be stored again."""
         prompt = self._requests.get(request)
         return prompt is not None and any(answer.earlier for answer in prompt.answers.get(CHAIN, {}).values())
 
     def split_by_tier(self, request: RequestId, start: int, end: int) -> list[int]:
-        """Return how many of the stored tokens [start, end) were in memory, on disk, on peers and in objects."""
+        """Return how many of the stored tokens [start, end) were in memory, on disk, on peers and in object storage."""
         prompt = self._requests.get(request)
         chains = self._chains
         answers = prompt.answers.get(CHAIN, {}).values() if prompt else ()
@@ -159,9 +165,10 @@ class StorePlanner:
         return [high - low for low, high in pairwise((start, *bounds, end))]
 
     def find_junction(self, request: RequestId) -> int:
-        """Return the boundary at which a request branches off a stored prefix, if no window or state is stored there, or else 0.
+        """Return where a request's prompt diverges from a stored prefix, in units of ``unit_tokens`` tokens.
 
-        Other prompts are likely to branch there too, as they do after a system prompt.
+        A sliding window or recurrent state is worth storing there, because other prompts are likely to diverge at the same point,
+        as after a system prompt. The result is 0 if one is already stored there, or if the model needs none.
         """
         prompt = self._requests.get(request)
         per_unit = self._chains.blocks_per_unit
@@ -205,16 +212,20 @@ class StorePlanner:
         prompt.num_written += len(blocks)
 
     def defer_chain(self, request: RequestId, tables: Tables) -> None:
-        """Write a prompt's full-attention blocks when its pending lookup ends. They are complete after this step."""
+        """Queue a prompt's full-attention blocks to be written to the store once its pending lookup has ended.
+
+        Call this in the step that completes the prompt.
+        """
         prompt = self._requests[request]
         if CHAIN not in prompt.waiting:
             ids = self._chains.list_chain_ids(tables, 0, self.count_units(request))
             prompt.waiting[CHAIN] = self._blocks.note(self._blocks.get_all(ids))
 
     def write_tail(self, request: RequestId, boundaries: Sequence[int], blocks: Iterable[KVCacheBlock]) -> None:
-        """Store the windows and states at ``boundaries`` once the pools have room.
+        """Store a request's sliding windows and recurrent states at ``boundaries``, once the pools have allocated room.
 
-        Their ``blocks`` are complete after this step.
+        Their ``blocks`` must be complete by the end of the current step. A boundary is a position in the prompt, in units of
+        ``Chains.unit_tokens`` tokens.
         """
         prompt = self._requests[request]
         prompt.num_tails += 1
@@ -222,7 +233,7 @@ class StorePlanner:
         self._orders.append(Reserve(request, HIT_TAIL + prompt.num_tails, tuple(boundaries)))
 
     def finish(self, request: RequestId) -> None:
-        """Release a request's prompt once its writes have ended."""
+        """Mark a request as finished, so that its leases on store blocks end once its reads and writes have ended."""
         if (prompt := self._requests.pop(request, None)) is not None:
             prompt.is_finished = True
             self._settle(prompt)
@@ -280,7 +291,10 @@ class StorePlanner:
     def _match_blocks(
         self, answers: Mapping[str, Answer], num_cached: int, boundary: int, tables: Tables
     ) -> tuple[tuple[BlockId, ...], dict[str, tuple[BlockId, ...]]]:
-        """Return the blocks that the engine lacks between its cached tokens and ``boundary``, and their slots in each pool."""
+        """Return the engine's blocks that a store read must fill, and the corresponding blocks in each store pool.
+
+        The read extends a prefix of ``num_cached`` tokens to ``boundary`` units of ``unit_tokens`` tokens.
+        """
         chains = self._chains
         # With full attention, all stored blocks beyond the engine's cached prefix are needed, so they are selected in bulk.
         first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
@@ -320,12 +334,13 @@ class StorePlanner:
                 self._ready.append((prompt, answer.part))
             if answer.part == CHAIN:
                 hits = {each.hit for each in answers.values()}
-                # Each pool holds the window or state of only one boundary, so all pools must agree on the hit.
+                # With sliding windows or recurrent states, there is no hit unless all pools report the same length, because each
+                # pool has leased the window or state only at the end of its own hit.
                 prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)
                 prompt.num_written = min(each.num_cached for each in answers.values())
 
     def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
-        """Plan the copy of ``blocks`` into the room that the pools have allocated as ``part``, from its index ``first`` on."""
+        """Plan the write of ``blocks`` into the prompt's store allocation number ``part``, starting at its block ``first``."""
         if blocks:
             end = first + len(blocks)
             answers = prompt.answers[part].items()
@@ -355,7 +370,10 @@ class StorePlanner:
             self._blocks.forget(prompt.waiting.popitem()[1])
 
     def _settle(self, prompt: _Prompt) -> None:
-        """Make a prompt's finished writes visible in order, and release a finished prompt that has no copies left."""
+        """Make a prompt's finished store writes visible to lookups, in order.
+
+        If its request has ended and no read or write is left, tell the pools to end its leases on their blocks.
+        """
         chains = self._chains
         while prompt.copies and not prompt.copies[0].num_ranks:
             if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:
@@ -370,5 +388,5 @@ class StorePlanner:
 
 
 def _differ(one: Answer, other: Answer) -> bool:
-    """Return whether two hosts have different files for an adapter."""
+    """Return whether two pools' lookups hashed a request's LoRA adapter differently, because their hosts' files differ."""
     return one.adapter_digest != other.adapter_digest

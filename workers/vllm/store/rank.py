@@ -1,6 +1,6 @@
-"""One rank's attachment to its store pool, which copies the rank's part of blocks to and from the engine's KV cache.
+"""Attaches one rank to its store pool, and copies the rank's share of each block between the pool and the KV cache.
 
-A device copies directly to and from the pool's arena, without staging.
+A GPU copies directly to and from the pool's shared memory, without staging buffers.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ __all__ = ["NOTHING_FETCHED", "Fetched", "RankStore", "identify_socket"]
 
 log = logging.getLogger(__name__)
 
-# A weight update waits this long to attach to the store again. Another engine with the old weights may occupy the pool for
-# longer.
+# After a weight update, a rank waits at most this long to attach to the store again, and then continues without it. Another
+# engine that still has the old weights may occupy the shared pool for much longer.
 _UPDATE_SECONDS = 3.0
-# Reads are split so that they delay the uploads of hand-offs by only a few milliseconds.
+# Store reads are split into copies of this size, so that they delay the host-to-device copies of hand-offs by only a few
+# milliseconds.
 _MAX_READ_BYTES = 128 << 20
 _MAX_READ_THREADS = 4
 
@@ -64,7 +65,10 @@ def identify_socket(directory: Path) -> tuple[int, ...]:
 
 
 def _create_host_copier() -> Copier:
-    """Return a copier whose reads use several cores, since a request waits for each. Writes run beside the model, on one."""
+    """Return the copier between the store and a KV cache in host memory.
+
+    Reads use several threads, because a request waits for each. Writes use one, because they compete with the model for cores.
+    """
     device = HostDevice()
     device.max_upload_threads = min(_MAX_READ_THREADS, len(os.sched_getaffinity(0)))
     return Copier(device)
@@ -74,9 +78,9 @@ class RankStore(Session):
     """Keeps one rank attached to its store pool, and copies its blocks. The engine thread calls the synchronous public methods.
 
     Args:
-        worker: The description to attach with, which has the pool's layout.
+        worker: The model, fingerprint and pool layout that the rank announces to the store's sidecar.
         loop: The event loop for the attachment and for reads.
-        copying: Held while a copy starts. To move the KV cache, hold it and call :meth:`wait_for_copies` first.
+        copying: A lock that is held while a copy starts. Before moving the KV cache, take it and wait for the running copies.
         copier: The copier of the engine's device, or None if its KV cache is in host memory.
 
     Attributes:
@@ -102,8 +106,10 @@ class RankStore(Session):
         self._copying = copying
         self._copier = copier or _create_host_copier()
         self._session: Attachment | None = None
-        self._pool_layout: Layout = worker.layout  # The sidecar chooses the pool's axis order when the rank attaches.
-        self._copies: list[Future[None]] = []  # This list includes every copy that has not finished.
+        # The store pool's layout. It is replaced when the rank attaches, because the sidecar chooses the axis order.
+        self._pool_layout: Layout = worker.layout
+        # The futures of all unfinished store copies, and of finished ones that have not been pruned yet.
+        self._copies: list[Future[None]] = []
         self._pinned: Bytes | None = None
         self._pages: list[Bytes] = []
         self._layers: list[DevicePages] = []
@@ -123,12 +129,15 @@ class RankStore(Session):
             self._tasks.submit(self.detach())
 
     def change_format(self, worker: WorkerInfo) -> None:
-        """Attach again if the fingerprint has changed, as it does with the checkpoint."""
+        """Attach to the store again if the rank's KV fingerprint has changed, as it does when another checkpoint is loaded."""
         if worker.fingerprint != self._worker.fingerprint:
             asyncio.run_coroutine_threadsafe(self._attach_as(worker), self._loop).result()
 
     def use(self, memory: CacheMemory | DevicePages) -> None:
-        """Set the engine's KV cache, which may also be a flat uint8 array or tensor. The caller must hold ``copying``."""
+        """Set the KV cache memory that store reads and writes access.
+
+        The caller must hold the ``copying`` lock. ``memory`` may also be a flat uint8 array or tensor.
+        """
         self._layers = as_cache_memory(memory).view_pages(self.share.layout)
         self._engine = self.share.match_pages(self._layers, self._pool_layout)
 
@@ -149,7 +158,7 @@ class RankStore(Session):
             self._tasks.submit(tracing.run_resumed("kv.store.read", copy.request, self._read(copy, after)))
 
     def write(self, copies: Iterable[Copy]) -> None:
-        """Start copying computed blocks into the store. The scheduler holds them until the copy is reported."""
+        """Start copying computed blocks into the store. The scheduler keeps them allocated until all ranks have finished."""
         for copy in copies:
             self._count_started()
             num_slots = len(copy.slots.get(self.access.pool, ())) if self.access else 0
@@ -160,7 +169,7 @@ class RankStore(Session):
                 started.add_done_callback(partial(self._end_write, copy))
 
     def wait_briefly(self, seconds: float) -> None:
-        """Wait for a running copy to end, unless there is already a result."""
+        """Wait up to ``seconds`` for a running store copy to end, unless a finished one has yet to be collected."""
         with self._ended:
             self._ended.wait_for(lambda: self._results or not self._num_running, seconds)
 
@@ -169,7 +178,7 @@ class RankStore(Session):
         return bool(self._results)
 
     def take_results(self) -> tuple[Fetched, tuple[tuple[int, bool], ...]]:
-        """Return and clear the finished reads, and the number and success of every finished copy."""
+        """Return and clear the requests whose store reads have ended, and the ID and success of each ended read or write."""
         if not self._results:
             return NOTHING_FETCHED, ()
         with self._ended:
@@ -182,7 +191,7 @@ class RankStore(Session):
     # --- the event loop -----------------------------------------------------------------------------------------------
 
     async def detach(self) -> None:
-        self._unmap()  # Copying must stop before the store sees the attachment end.
+        self._unmap()  # Stop all copies before detaching, because the store may reuse this engine's blocks once it has detached.
         await super().detach()
 
     def on_refused(self, error: KvferryError) -> None:

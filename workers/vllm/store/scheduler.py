@@ -32,13 +32,14 @@ __all__ = ["StoreScheduler"]
 # The scheduler waits this long per step for store lookups, which take 1 ms for a short prompt. A request whose lookup misses a
 # step must wait for that whole step.
 _WAIT_SECONDS = 0.005
-# The scheduler waits longer for a long prompt. Its lookup takes longer, and postponing it would make vLLM search its own prefix
-# cache again.
+# From this prompt length on, the scheduler waits longer for a store lookup. Such a lookup takes longer, and postponing the
+# request would make vLLM search its own prefix cache again.
 _MIN_LONG_TOKENS = 8192
 _WAIT_SECONDS_PER_TOKEN = 1e-7
 _MAX_WAIT_SECONDS = 0.025
-# If vLLM has cached a long prefix, a lookup can save only the remaining tokens. The request waits for about as long as a large
-# model takes to compute them, less the few that it computes in the time of a lookup and a load.
+# These values limit how long a request waits for its store lookup if vLLM has already cached a long prefix. A hit could save only
+# the remaining tokens, so the limit is the time that a large model needs to compute them. The break-even tokens are subtracted,
+# because computing that many takes as long as a lookup and a load.
 _COMPUTE_SECONDS_PER_TOKEN = 2e-4
 _BREAK_EVEN_TOKENS = 256
 _STOP_SECONDS = 2.0
@@ -50,7 +51,7 @@ class StoreScheduler:
     Args:
         pool: vLLM's block pool.
         has_events: Whether KV events are enabled. They cover text prompts without an adapter, of models with full attention.
-        may_wait: Whether a step may wait briefly for the pools' answers.
+        may_wait: Whether scheduling a step may block briefly for the results of store lookups and allocations.
     """
 
     def __init__(
@@ -77,20 +78,22 @@ class StoreScheduler:
         self._generation = 0
         self._retracted: list[Change] = []
         self._accesses: dict[int, StoreAccess | None] = {}
-        self._latest: dict[int, StoreAccess] = {}  # The store pool to which each rank is attached, or was last.
+        # The store pool to which each rank was most recently attached, even if it has since detached.
+        self._latest: dict[int, StoreAccess] = {}
         self._local: list[StoreAccess] = []
         self._relays: dict[int, StoreAccess] = {}
         self._relayed: list[Order] = []
         self._indexes: Indexes | None = None
         self._loop: asyncio.AbstractEventLoop
-        # This has each request's number of tokens in vLLM's cache when its store hit was reported.
+        # The number of each request's tokens in vLLM's prefix cache when its store hit was reported. Its read starts there.
         self._offered: dict[RequestId, int] = {}
-        # This has the time at which vLLM first tried to schedule each request whose wait for its lookup is limited.
+        # When vLLM first tried to schedule each request with a long cached prefix. Such a request waits for its store lookup only
+        # for a limited time from then on.
         self._waiting_since: dict[RequestId, float] = {}
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
         self._lookups = count(1)
         self._wait_seconds = self._max_wait_seconds = _WAIT_SECONDS if may_wait else 0.0
-        # This is the current step's whole budget for waiting on lookups, of which ``_wait_seconds`` are left.
+        # The total seconds for which the current step may wait for store lookups. Long prompts raise it, up to a maximum.
         self._wait_limit = self._max_wait_seconds
 
     @property
@@ -112,13 +115,13 @@ class StoreScheduler:
             closing.result(_STOP_SECONDS)
 
     def update_ranks(self, accesses: Mapping[int, StoreAccess | None]) -> None:
-        """Apply the ranks' reports about their pools."""
+        """Record the store pool to which each rank is now attached, or None. The store is used only while all are attached."""
         if accesses.items() <= self._accesses.items():
             return
         self._accesses.update(accesses)
         attached = {rank: access for rank, access in self._accesses.items() if access is not None}
-        # A stalled sidecar may never notice that a rank left and returned, so a pool keeps receiving calls until another pool
-        # replaces it.
+        # Keep calling a detached rank's pool until another pool replaces it. A stalled sidecar may never notice that the rank
+        # left and returned, and would then keep the engine's blocks leased unless it is told to free them.
         self._latest.update(attached)
         firsts = {access.pool: (rank, access) for rank, access in sorted(self._latest.items(), reverse=True)}
         sizes = Counter(access.pool for access in attached.values())
@@ -134,7 +137,7 @@ class StoreScheduler:
             self._indexes.submit(self._local, ())
 
     def reset(self, pools: Sequence[str] | None = None) -> None:
-        """Make all requests go on without the store, and retract its KV events."""
+        """Make all current requests go on without the store, and publish removal events for all blocks announced as stored."""
         self._tails.cancel()
         self._planner.reset(self._planner.pools if pools is None else pools)
         self._events.end()
@@ -143,18 +146,18 @@ class StoreScheduler:
         self._send_orders()
 
     def forget_events(self) -> None:
-        """Treat no block as published, so that each is published again when a request next finds it."""
+        """Forget which stored blocks were announced in KV events, so that each is announced again when a request finds it."""
         self._events = EventAggregator(len(self._planner.pools))
         self._generation = self._generation + 1
 
     def release_blocks(self) -> None:
-        """Drop the writes that have not started. vLLM resets its prefix cache only if no block is held."""
+        """Drop the store writes that have not started, because their block references would make a prefix cache reset fail."""
         self._tails.cancel()
         self._planner.cancel_waiting()
         self._send_orders()
 
     def add_request(self, request: Request, weights: str) -> None:
-        """Start the lookup for a new request, under the weights that will compute it."""
+        """Start the store lookup for a new request. ``weights`` identifies the engine's weights in the block keys."""
         skips = (request.kv_transfer_params or {}).get("skip_peer_fetch") is True
         if find := self._describe(RequestId(request.request_id), request, request.num_prompt_tokens, weights, skips=skips):
             self._planner.look_up(find)
@@ -165,7 +168,7 @@ class StoreScheduler:
     def follow_prompt(self, request: Request) -> None:
         """Look a request up again if another connector has shortened its prompt, as NIXL does for recurrent models.
 
-        The first lookup could resume at or behind the new end, and would store blocks that are never completed.
+        The first lookup's hit could reach or exceed the prompt's new end, and it would store blocks that are never completed.
         """
         name = RequestId(request.request_id)
         chains = self.chains
@@ -197,20 +200,24 @@ class StoreScheduler:
         return name in self._offered
 
     def split_by_tier(self, name: RequestId, num_tokens: int) -> list[int]:
-        """Return how many of a read's tokens were in memory, on disk, on peers and in objects."""
+        """Return how many of a store read's tokens were in memory, on disk, on peers and in object storage."""
         return self._planner.split_by_tier(name, self._offered[name], self._offered[name] + num_tokens)
 
     def read(self, request: Request, num_tokens: int, tables: Tables) -> None:
-        """Read ``num_tokens`` of the tokens that :meth:`count_stored` returned into the request's blocks."""
+        """Plan the store read of the ``num_tokens`` tokens that follow the request's hit in vLLM's prefix cache."""
         num_cached = self._offered.get(name := RequestId(request.request_id), 0)
         self._planner.read(name, num_cached, num_cached + num_tokens, tables)
 
     def finish_request(self, request: Request, tables: Tables, weights: str | None) -> None:
-        """Release a request. With ``weights``, store its response too, so that a conversation's next turn hits on it."""
+        """End a finished request's use of the store, and store its output's KV for the conversation's next turn.
+
+        ``weights`` identifies the weights that computed the output. If it is None, the output's KV is not stored.
+        """
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        is_streamed = getattr(request, "resumable", False)  # With streaming input, the prompt has grown since the lookup.
+        # With streaming input, the prompt has grown since its store lookup, so only the part that was looked up is stored yet.
+        is_streamed = getattr(request, "resumable", False)
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
             num_tokens = boundary * chains.unit_tokens + chains.lookahead
@@ -291,7 +298,8 @@ class StoreScheduler:
 
         A lookup can take seconds, because the pool restores the whole prefix from slower tiers, even the part that vLLM has.
         """
-        # Without full attention, blocks would leave their window before the pool has room for them.
+        # Always wait if little is cached. Also wait if the model has no full attention, because its blocks would leave their
+        # sliding window before the lookup has allocated room to store them.
         if num_cached < _MIN_LONG_TOKENS or not self.chains.has_full_attention:
             return True
         now = time.monotonic()
@@ -300,7 +308,10 @@ class StoreScheduler:
         return now - since < (num_missing - _BREAK_EVEN_TOKENS) * _COMPUTE_SECONDS_PER_TOKEN
 
     def _hurry_lookup(self, num_tokens: int) -> None:
-        """Have the sidecar look a long prompt up while vLLM searches its own cache, and let the next step wait longer for it."""
+        """Send a long prompt's store lookup at once, so that it runs while vLLM searches its own prefix cache.
+
+        This also extends the time for which the next step may wait for the result.
+        """
         seconds = min(num_tokens * _WAIT_SECONDS_PER_TOKEN, _MAX_WAIT_SECONDS - self._wait_limit)
         if self._indexes is not None and seconds > 0:
             self._wait_limit += seconds

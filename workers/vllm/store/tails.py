@@ -1,8 +1,8 @@
-"""Chooses the boundaries at which windows and recurrent states are stored, and finds their blocks. Pure (no I/O).
+"""Chooses where in a sequence to store sliding windows and recurrent states, and finds their blocks. Pure (no I/O).
 
 Such a window or state, called a tail, is large, so it is stored only where a later prompt is likely to resume: at the end of a
-prompt, at the end of a response, and where a prompt branches off a stored prefix. The boundary before an end is included if vLLM
-still has it, because chat templates often change the last few tokens of a turn.
+prompt, at the end of a response, and where a prompt branches off a stored prefix. At each end, the tail one block boundary
+earlier is stored too if vLLM still has it, because chat templates often change the last few tokens of a turn.
 """
 
 from __future__ import annotations
@@ -42,15 +42,16 @@ class Tails:
         self._chains = chains
         self._blocks = blocks
         self._planner = planner
-        # These blocks have just left a decoding request's sliding windows, and are held in case its response ends now.
+        # References on the blocks that are leaving each decoding request's sliding windows. If its response ends soon, they are
+        # needed to store the windows at its last block boundaries.
         self._edges: dict[RequestId, _Blocks] = {}
         self._responses: list[_Response] = []
 
     def request_states(self, name: RequestId, request: Request, num_computed: int) -> None:
         """Have vLLM save the next recurrent state that is worth storing, after a prompt's first ``num_computed`` tokens.
 
-        vLLM saves a state at the prompt's last block boundary by itself. Under decode context parallelism, that need not be a
-        boundary of all KV cache groups.
+        One such state is where the prompt diverges from a stored prefix. Another is at the last block boundary that all KV cache
+        groups share, which under decode context parallelism can differ from the one at which vLLM saves a state by itself.
         """
         unit = self._chains.unit_tokens
         if junction := self._planner.find_junction(name):
@@ -59,7 +60,7 @@ class Tails:
             mark_checkpoint(request, self._chains.find_last_boundary(request.num_prompt_tokens) * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
-        """Store the windows and states that a step completes, and those of the responses that have just finished."""
+        """Store the sliding windows and recurrent states that a step completes, and those of responses that have just ended."""
         if not self._chains.tailed:
             return
         for response in self._responses:
@@ -82,7 +83,10 @@ class Tails:
                 self._edges[name] = held
 
     def store_response(self, name: RequestId, request: Request, boundary: int, tables: Tables) -> None:
-        """Queue the last window or state of a finished response for storing. The planner knows the response as ``name``."""
+        """Queue the last sliding window or recurrent state of a finished response, to be stored with the next step.
+
+        ``name`` is the ID of the store lookup that was started for the response.
+        """
         if self._chains.tailed:
             entries = self._chains.list_tail((boundary - 1, boundary))
             self._responses.append(_Response(name, request, boundary, self._hold(RequestId(request.request_id), entries, tables)))
@@ -94,7 +98,7 @@ class Tails:
         return bool(self._responses)
 
     def forget(self, name: RequestId) -> None:
-        """Release what is held for a request that has finished or was preempted."""
+        """Drop the references on the sliding-window blocks that were kept for a request, as when it finishes or is preempted."""
         if edges := self._edges.pop(name, None):
             self._blocks.release(list(edges.values()))
 
@@ -126,7 +130,11 @@ class Tails:
     def _write(
         self, name: RequestId, request: Request, boundaries: Iterable[int], get: Callable[[Entry], KVCacheBlock | None]
     ) -> None:
-        """Store the window and state at each of ``boundaries`` whose blocks are all in the request or in vLLM's prefix cache."""
+        """Store a request's sliding windows and recurrent states at ``boundaries``.
+
+        A boundary is skipped if one of its blocks is neither returned by ``get`` nor in vLLM's prefix cache. A boundary is a
+        position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+        """
         chains = self._chains
         blocks = {}
         complete = []

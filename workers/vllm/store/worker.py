@@ -15,7 +15,7 @@ from kvferry.workers.vllm.store.rank import Fetched, RankStore
 
 __all__ = ["StoreWorker", "refuse_copies"]
 
-# How long an idle step waits for a copy or a call. Waiting also delays new requests.
+# How long an empty step waits for a store copy or RPC instead of spinning. It is short, because it delays new requests.
 _IDLE_STEP_SECONDS = 0.005
 
 
@@ -75,7 +75,7 @@ class StoreWorker:
         return report + StoreReport(copies=copies, adapters=changed) if copies or changed is not None else report
 
     def _check_adapters(self, copies: Iterable[Copy]) -> Iterable[Copy]:
-        """Fail the copies whose keys name other adapter weights than this rank uses."""
+        """Yield the store ``copies``, making those fail that were planned for other LoRA weights than this rank has."""
         for copy in copies:
             is_current = copy.adapter is None or (self._adapters and self._adapters.identify(copy.adapter) == copy.adapter_digest)
             yield copy if is_current else replace(copy, slots={})
