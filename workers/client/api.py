@@ -18,7 +18,11 @@ __all__ = ["AsyncClient", "Client", "Engine"]
 
 
 class Client(BaseClient):
-    """Stores KV and values, hands KV to peers and distributes weights. Thread-safe. Raises KvferryError and BlocksHeldError."""
+    """A blocking client that stores KV and byte values, hands KV to peers and distributes model weights. It is thread-safe.
+
+    Failed operations raise KvferryError. A failed device-to-device receive raises BlocksHeldError instead, for as long as the
+    transfer can still write its destination blocks.
+    """
 
     def __enter__(self) -> Self:
         return self
@@ -27,17 +31,18 @@ class Client(BaseClient):
         self.close()
 
     def close(self) -> None:
-        """Abort all operations and detach.
+        """Abort all operations and detach from the sidecar. If this client started the sidecar, the sidecar exits.
 
-        An embedded sidecar exits. This does not wait for a failed direct receive that can still write its blocks.
+        This does not wait for a failed device-to-device receive, which may therefore still write the cache afterwards.
         """
         self._close_and_wait()
 
     def put(self, tokens: Integers, kv: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
         """Store the full blocks of ``kv``, all or none, and return the number of tokens in them.
 
-        ``kv`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs. Here and in the
-        other reads and writes, ``retention_seconds`` protects the blocks from eviction for that long, within the quota.
+        ``kv`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs. Here and in the other
+        reads and writes, ``retention_seconds`` protects the blocks from eviction for that long, within the sidecar's quota for
+        retained blocks.
         """
         return self._copy_tokens(tokens, kv, retention_seconds, timeout, put=True).result()
 
@@ -49,7 +54,10 @@ class Client(BaseClient):
         return self._get(tokens, retention_seconds, timeout).result()
 
     def get_into(self, tokens: Integers, out: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
-        """Copy the longest stored prefix to the start of ``out``, shaped as for :meth:`put`, and return its length."""
+        """Copy the KV of the longest stored prefix of ``tokens`` to the start of ``out``, and return its length in tokens.
+
+        ``out`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs.
+        """
         return self._copy_tokens(tokens, out, retention_seconds, timeout, put=False).result()
 
     def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
@@ -68,7 +76,7 @@ class Client(BaseClient):
         """Store one block per key, all or none, and return their number. A key must always stand for the same content.
 
         ``cache`` is ``[layers, 2, num_blocks, block_tokens, heads, head_dim]``. A head-major spec has ``heads`` before
-        ``block_tokens``. ``blocks`` defaults to all of its blocks.
+        ``block_tokens``. ``blocks`` has the ID of each key's block in ``cache``, and defaults to all blocks in order.
         """
         return self._copy_blocks(keys, cache, blocks, retention_seconds, timeout, put=True).result()
 
@@ -89,7 +97,10 @@ class Client(BaseClient):
         return self._lookup_blocks(keys, timeout).result()
 
     def shares_store(self, *, timeout: float | None = None) -> bool:
-        """Wait for the sidecar, and return whether this client has a shared store pool, where one put serves all ranks."""
+        """Return whether this client shares its store pool with other ranks, so that one rank's put serves them all.
+
+        The call waits until the sidecar is up.
+        """
         return self._shares_store(timeout).result()
 
     def put_value(self, key: str | bytes, value: object, *, retention_seconds: float = 0.0, timeout: float | None = None) -> None:
@@ -103,31 +114,31 @@ class Client(BaseClient):
         self._put_values(keys, values, retention_seconds, timeout).result()
 
     def get_value(self, key: str | bytes, *, retention_seconds: float = 0.0, timeout: float | None = None) -> bytes | None:
-        """Return the whole value, or None."""
+        """Return the bytes stored under ``key``, or None if the value is missing or incomplete."""
         return self._get_values([key], retention_seconds, timeout).result()[0]
 
     def get_values(self, keys: Keys, *, retention_seconds: float = 0.0, timeout: float | None = None) -> list[bytes | None]:
-        """Return the result of :meth:`get_value` for each key."""
+        """Return the bytes stored under each key, with None for a value that is missing or incomplete."""
         return self._get_values(keys, retention_seconds, timeout).result()
 
     def get_value_into(
         self, key: str | bytes, out: object, *, retention_seconds: float = 0.0, timeout: float | None = None
     ) -> int | None:
-        """Copy the value to the start of ``out``, which must have room for it, and return its size, or None."""
+        """Copy a stored value to the start of ``out``, which must fit it. Return its size in bytes, or None on a miss."""
         return self._get_values_into([key], [out], retention_seconds, timeout).result()[0]
 
     def get_values_into(
         self, keys: Keys, outs: Sequence[object], *, retention_seconds: float = 0.0, timeout: float | None = None
     ) -> list[int | None]:
-        """Return the result of :meth:`get_value_into` for each key."""
+        """Copy each key's value to the start of its buffer in ``outs``. Return the sizes in bytes, with None for a miss."""
         return self._get_values_into(keys, outs, retention_seconds, timeout).result()
 
     def lookup_value(self, key: str | bytes, *, timeout: float | None = None) -> int | None:
-        """Return the size of the value, or None, after prefetching it from disk or peers."""
+        """Prefetch a value from disk or peers into the sidecar's memory. Return its size in bytes, or None on a miss."""
         return self._lookup_values([key], timeout).result()[0]
 
     def lookup_values(self, keys: Keys, *, timeout: float | None = None) -> list[int | None]:
-        """Return the result of :meth:`lookup_value` for each key."""
+        """Prefetch values from disk or peers into the sidecar's memory. Return the sizes in bytes, with None for a miss."""
         return self._lookup_values(keys, timeout).result()
 
     def delete_value(self, key: str | bytes, *, timeout: float | None = None) -> bool:
@@ -135,7 +146,7 @@ class Client(BaseClient):
         return self._delete_values([key], timeout).result()[0]
 
     def delete_values(self, keys: Keys, *, timeout: float | None = None) -> list[bool]:
-        """Return the result of :meth:`delete_value` for each key."""
+        """Remove values from this sidecar's memory and disk, and return for each key whether the sidecar had any of it."""
         return self._delete_values(keys, timeout).result()
 
     def register(
@@ -147,12 +158,14 @@ class Client(BaseClient):
         engine: Engine | None = None,
         timeout: float | None = None,
     ) -> PagedCache:
-        """Prepare a paged cache, shaped as for :meth:`put_blocks`, for hand-offs through ``staging_bytes`` of host memory.
+        """Prepare a paged KV cache for hand-offs, which by default pass through ``staging_bytes`` of host memory.
 
-        A cache whose arrays differ in shape or in their block tables is a list of :class:`CacheGroup` instead.
+        ``cache`` is ``[layers, 2, num_blocks, block_tokens, heads, head_dim]``, with ``heads`` before ``block_tokens`` if the
+        spec is head-major. If its arrays differ in shape or in their block tables, pass a list of :class:`CacheGroup`.
 
-        With the ``device_path`` "rdma" or "nixl", KV moves from cache to cache instead, and "auto" takes the first path that
-        works. A receive can then raise BlocksHeldError. This raises ConfigError if a required path cannot serve the cache.
+        With the ``device_path`` "rdma" or "nixl", KV moves directly from cache to cache, and this method raises ConfigError if
+        that path cannot serve the cache. "auto" takes the first path that works. A failed direct receive raises BlocksHeldError
+        while its blocks can still be written.
         """
         return self._register(cache, staging_bytes, device_path, engine or Engine(), timeout).result()
 

@@ -46,9 +46,9 @@ class Handle:
     """Locates one published set of weights.
 
     Attributes:
-        nonce: Enters the block keys, so that two publications of one version never mix.
-        manifest_offset: Where the tensors end and the manifest begins.
-        sources: The gRPC targets of the pools that had the stream, in order of preference.
+        nonce: A random string that is hashed into the block keys, so that two publications of one version never mix.
+        manifest_offset: The byte offset at which the tensors end and their JSON manifest begins.
+        sources: The gRPC targets of the sidecar pools that have held these weights, in order of preference.
     """
 
     version: str
@@ -98,7 +98,7 @@ def check_state_dict(state_dict: Mapping[str, Array]) -> dict[str, Array]:
 
 
 def build_manifest(state_dict: Mapping[str, Array]) -> tuple[dict[str, Entry], int]:
-    """Return each tensor's entry, and the number of bytes that they span."""
+    """Lay the tensors out in one byte stream. Return each tensor's manifest entry by name, and the stream's size in bytes."""
     entries: dict[str, Entry] = {}
     offsets: dict[object, int] = {}
     end = 0

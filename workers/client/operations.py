@@ -50,8 +50,8 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-# The default block size of values. Stored data depends on it: a value with another block size records the key that it would have
-# with this one.
+# The default size of the blocks that hold byte values. Do not change it: keys depend on the block size, and a value that is
+# stored with another size also records the key that it would have with this default.
 _VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
@@ -77,7 +77,10 @@ class Engine:
 
 
 class _SidecarStart:
-    """Starts an embedded sidecar on first use. Sessions refer to this and not to their client, which can thus be collected."""
+    """Starts the client's own (embedded) sidecar on first use.
+
+    It is separate from the client, so that pool sessions can refer to it without keeping the client from being garbage-collected.
+    """
 
     def __init__(self, jobs: Jobs, embedded: EmbeddedSidecar | None) -> None:
         self._jobs = jobs
@@ -93,7 +96,7 @@ class _SidecarStart:
 
 
 class BaseClient:
-    """The constructor and properties of both clients."""
+    """The constructor and properties that ``Client`` and ``AsyncClient`` share."""
 
     def __init__(
         self,
@@ -118,11 +121,12 @@ class BaseClient:
             namespace: The tenant. Stored KV is never shared between namespaces.
             local_rank: Distinguishes the clients of one sidecar. By default, the spec's ``tp_rank``.
             replace: Discard the store's contents if they belong to another spec, instead of failing.
-            timeout: The default deadline of each operation, in seconds. One that is the first to use a pool counts it from the
-                sidecar's last progress in allocating memory.
-            ranks_per_sidecar: The number of consecutive tensor-parallel ranks that use this sidecar. Those among them that
-                hold the same heads share one store pool, which has the memory of all.
-            value_block_bytes: The size of the blocks that values occupy, by default 64 KiB. A spec has its own block size.
+            timeout: The default deadline of each operation, in seconds. While an operation waits for the sidecar to allocate a
+                pool, the timeout restarts whenever the allocation makes progress.
+            ranks_per_sidecar: The number of consecutive tensor-parallel ranks that use this sidecar. Those among them that hold
+                the same heads share one store pool, whose capacity is the sum of theirs.
+            value_block_bytes: The size of the blocks that values occupy, by default 64 KiB. It cannot be combined with ``spec``,
+                because values then occupy KV blocks.
         """
         if not isinstance(spec, KVSpec | None):
             raise InvalidRequestError("spec must be a KVSpec", hint="Pass a socket directory as address=.", field="spec")
@@ -270,7 +274,8 @@ class BaseClient:
             engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
         )
         worker = replace(worker, pci_address=find_pci_address(pages[0]))
-        # Each replica gets its own DP rank, because the sidecar refuses duplicate ranks.
+        # Several replicas of a model on one sidecar repeat the same TP ranks. Each replica gets its own DP rank, because the
+        # sidecar refuses duplicates.
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
         rank = replace(rank, pci_address=worker.pci_address)
@@ -335,7 +340,7 @@ class BaseClient:
             self._jobs.loop.call_soon_threadsafe(stack.close)
 
     def _keep_open(self) -> None:
-        """Stay open even if the program drops this client, because peers may depend on it."""
+        """Keep this client from being garbage-collected until it is closed, because peers may depend on its KV or weights."""
         if self._closing is None:
             _serving.add(self)
 
@@ -453,7 +458,10 @@ def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:
 
 
 def _count_slots(layout: Layout, staging_bytes: int | str, num_blocks: int) -> int:
-    """Size the staging pool. It never needs more than room for the whole cache in one segment."""
+    """Return the number of staging slots that fit into ``staging_bytes``.
+
+    The count is capped at the pool size with which a single transfer can already carry all ``num_blocks`` of the cache.
+    """
     try:
         num_slots = parse_size(str(staging_bytes)) // layout.block_bytes
     except ValueError as error:

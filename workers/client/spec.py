@@ -25,7 +25,7 @@ _BYTE_DTYPES = ("uint8", "int8", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m
 _RECORDS = {name: np.dtype([(name, "u2" if name == "bfloat16" else "u1")]) for name in ("bfloat16", *_BYTE_DTYPES[2:])}
 
 
-@cache  # Formatting a numpy dtype is slow.
+@cache  # The result is cached, because formatting a numpy dtype is slow.
 def _format_dtype(dtype: np.dtype[Any]) -> str:
     return next((name for name, record in _RECORDS.items() if dtype == record), str(dtype))
 
@@ -44,7 +44,7 @@ def is_foreign(name: str) -> bool:
 
 
 def get_numpy_dtype(name: str) -> np.dtype[Any]:
-    """Return the inverse of :func:`get_dtype_name`. Raises TypeError for an unknown name."""
+    """Return the numpy dtype for a torch-style name, or a stand-in for bfloat16 and FP8. Raises TypeError if it is unknown."""
     return _RECORDS[name] if is_foreign(name) else np.dtype(name)
 
 
@@ -107,7 +107,7 @@ class KVSpec:
 
     @cached_property
     def layout(self) -> Layout:
-        """This rank's shard, as the layout of a pool without blocks."""
+        """The ``Layout`` of this rank's shard of the KV. It describes a block's shape, and leaves the block count unset."""
         return Layout(
             layers=self.layers,
             tensors=1 if self.latent else 2,
@@ -126,7 +126,7 @@ class KVSpec:
 
     @cached_property
     def shard(self) -> tuple[int, ...]:
-        """The heads and layers that this rank holds, as block keys hash them. Ranks with the same heads have the same value."""
+        """Identifies this rank's heads and layers, as an input to block key hashes. Ranks that hold the same ones agree on it."""
         return describe_shard(self.layout)
 
     @cached_property
@@ -161,7 +161,7 @@ class KeySpace:
         return tuple(block_keys(self.namespace, spec.fingerprint, spec.block_tokens, tokens, [self._scope]))
 
     def hash_names(self, names: Iterable[str | bytes]) -> tuple[BlockKey, ...]:
-        """Return the block key for each of the caller's keys. It does not depend on the keys before it."""
+        """Hash each of the caller's keys into a block key. Each is hashed independently, and not chained like token blocks."""
         if isinstance(names, str):
             raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
         try:

@@ -1,7 +1,7 @@
 """Publishes and fetches model weights through the sidecar's weights pool.
 
-The stream of a publication is cut into blocks, which move between sidecars like cached KV at background priority. The caller's
-tensors are written only after every block has arrived.
+Published tensors are laid out as one byte stream, which is cut into blocks, which move between sidecars like cached KV at
+background priority. The caller's tensors are written only after every block has arrived.
 """
 
 from __future__ import annotations
@@ -56,10 +56,13 @@ _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
 
 class Weights(Mapping[str, Array]):
-    """A fetched state dict. Its tensors are views of the sidecar's memory: do not modify them or keep them past the context.
+    """A fetched state dict.
+
+    Its tensors are views of the sidecar's memory: do not modify them or keep them past the ``with`` block.
 
     Attributes:
-        handle: A handle with which other clients fetch these weights from this sidecar, or else from its sources.
+        handle: A handle with which other clients fetch these weights from this sidecar, or failing that from the sidecars that
+            had them before.
     """
 
     def __init__(self, handle: Handle, stream: BlockStream) -> None:
@@ -124,9 +127,10 @@ class Weights(Mapping[str, Array]):
 
 
 class WeightsSession(PoolSession):
-    """The weights pool of one client. It runs one operation at a time, because each may have to replace the pool.
+    """A client's connection to the sidecar's pool of model weights.
 
-    Open weights do not hold up other operations. Their tensors keep a replaced pool mapped until they are closed.
+    It runs one publish or fetch at a time, because each may have to replace the pool with a larger one. Weights that a caller is
+    reading inside ``open_weights`` do not block other operations. They keep a replaced pool mapped until they are closed.
     """
 
     def __init__(self, context: Context) -> None:
@@ -177,7 +181,9 @@ class WeightsSession(PoolSession):
             with ExitStack() as stack:
                 weights = await self._open(handle, stack)
                 copying = asyncio.get_running_loop().run_in_executor(None, weights._copy_to, state_dict, events)
-                await settle([copying])  # Once the first tensor has changed, a deadline must not turn the update into a failure.
+                # Wait for the copy even if the call times out. Once a tensor is overwritten, the all-or-nothing update must not
+                # fail.
+                await settle([copying])
                 copying.result()
                 return weights.handle
 
@@ -205,16 +211,16 @@ class WeightsSession(PoolSession):
         raise PeerUnavailableError(f"cannot fetch the weights {handle.version}", why=why, hint="Retry with the latest handle.")
 
     async def _make_room(self, handle: Handle, min_blocks: int = 0) -> Attachment:
-        """Attach to a pool that fits ``handle`` beside the published and the open weights."""
+        """Attach to a pool that fits the weights of ``handle``, besides those that this client has published or is reading."""
         held = (handle, self._published_handle, *(opened for opened, _ in self._opened.values()))
         self._min_blocks = max(min_blocks, sum({each.nonce: each.num_blocks for each in held if each is not None}.values()))
         attachment = await self.use()
-        # The sidecar no longer protects weights that were opened before it was lost. Requesting a larger pool forces new memory,
-        # which leaves them intact.
+        # After a reconnect, the sidecar no longer protects weights that the caller opened earlier and may still be reading.
+        # Requesting a larger pool makes it allocate new memory instead of overwriting them.
         lost = (earlier.attached.layout.blocks + 1 for _, earlier in self._opened.values() if earlier is not attachment)
         self._min_blocks = max([self._min_blocks, *lost])
         while attachment.attached.layout.blocks < self._min_blocks:
-            await self.close()  # The next attachment grows the pool.
+            await self.close()  # Detach, because the sidecar grows the pool only when the client attaches again.
             attachment = await self.use()
         return attachment
 

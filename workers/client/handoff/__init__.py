@@ -5,7 +5,8 @@
 - ``direct_cache`` opens the direct paths between devices.
 - ``groups`` and ``group_loads`` serve caches with several block tables, or with arrays of different shapes.
 
-Such *cache groups* are *packed*: both sides copy the same *pieces* of their arrays to or from staging slots in the same order. A
-*credit* is a batch of receive slots, with the requests that make senders fill them. A *view* presents arrays of one form to a
-direct path as if they were a plain KV cache.
+A *cache group* is a set of arrays that share a block table. Groups are *packed* for a hand-off: sender and receiver copy the same
+slices (*pieces*) of their arrays to or from host staging slots in the same order. A *credit* is a batch of receive slots, with
+the requests that make senders fill them. A *view* presents equally sharded arrays of one group to a direct (RDMA or NIXL) path as
+if they were a plain KV cache.
 """

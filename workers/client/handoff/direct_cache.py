@@ -22,9 +22,9 @@ log = logging.getLogger(__name__)
 
 
 class BlocksHeldError(RuntimeError):
-    """A direct receive has failed with ``error``, but its blocks can still be written until it is done.
+    """A device-to-device receive has failed with ``error``, but can still write its blocks until its ``done()`` is true.
 
-    This is no KvferryError, because a handler of those may assume that the blocks are free.
+    This class does not derive from KvferryError, because code that catches KvferryError may assume that the blocks are free.
     """
 
     def __init__(self, error: KvferryError) -> None:
@@ -36,7 +36,7 @@ class BlocksHeldError(RuntimeError):
 
 
 def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] | None:
-    """Describe cache groups for the direct paths, or return None if they must be staged.
+    """Describe the cache's arrays for device-to-device transfers, or return None if they must be staged in host memory.
 
     Raises ConfigError instead if ``setting`` requires a direct path.
     """
@@ -53,7 +53,10 @@ def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] |
 async def open_paths(
     setting: DevicePath, pages: Sequence[DevicePages], layout: Layout, views: Mapping[int, View] | None = None
 ) -> DirectPaths:
-    """Open a cache's direct paths, with a copier of their own. Raises ConfigError if a required path cannot serve it."""
+    """Open the device-to-device paths (RDMA, NIXL) of a cache, with a new ``Copier`` for host-device copies.
+
+    Raises ConfigError if ``setting`` requires a path that cannot serve the cache.
+    """
     copier = Copier(open_device(pages[0]))
     opened = list[DirectPaths]()
 
@@ -72,10 +75,13 @@ async def open_paths(
 
 
 async def close_paths(paths: DirectPaths) -> None:
-    """Close the paths without waiting for a peer. The thread that awaits an unfinished transfer keeps the cache allocated."""
+    """Close a cache's RDMA and NIXL paths without waiting for a peer.
+
+    If a transfer is unfinished, the thread that waits for it keeps the cache's memory allocated, so late writes are safe.
+    """
     try:
         closing = asyncio.get_running_loop().run_in_executor(None, paths.close)
-    except RuntimeError:  # No thread can start while the interpreter exits.
+    except RuntimeError:  # No thread can start while the interpreter exits, so close the paths on this one.
         paths.close()
     else:
         await await_or_stop(closing)

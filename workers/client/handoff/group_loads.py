@@ -1,10 +1,14 @@
 """Divides the receive of several cache groups into batches, and checks the block counts that its senders report. Pure (no I/O).
 
-A load proceeds in rounds. Each early round takes the first group's blocks that have been written since, and the last takes all
-that is left. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1. The number of rounds is not
-known in advance, so early round ``n`` gets ``1 / (n (n + 1))`` from ``n = 1`` on, which leaves ``1 / n`` for a last round ``n``.
+The receiver requests KV in rounds. Each early round takes the blocks of the first group that the senders have written since the
+previous round, and the last round takes all that is left.
 
-Direct transfers come first and have no share. A source that is left without a packed request then gets a FINISH.
+A sender counts each request as ``1 / num_segments`` of the hand-off, and ends the hand-off when these fractions add up to 1. The
+number of rounds is not known in advance, so early round ``n`` (from 1) counts as ``1 / (n (n + 1))``. That leaves exactly
+``1 / n`` if round ``n`` is the last.
+
+Device-to-device transfers run before the rounds and do not count towards that sum. If they leave nothing to request from a
+sender, it gets a FINISH request, which ends its hand-off.
 """
 
 from __future__ import annotations
@@ -31,7 +35,10 @@ _MAX_ROUNDS = 256
 
 
 def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
-    """Prefix a sender's metadata with its block count in each group. The offer itself has only that of the first group."""
+    """Prefix a sender's metadata with its block count in each cache group, so that the receiver can check the counts.
+
+    The ``Offer`` message, which announces the hand-off, has only the count of the first group.
+    """
     return struct.pack(f"<{len(tables)}I", *map(len, tables)) + metadata
 
 
@@ -57,8 +64,8 @@ class GroupCredits(PartlyDirectCredits):
         self._max_slots = max_slots
         self._round = 1  # This is the number of the next round of requests, or 0 after the last round.
         self._num_planned = 0  # Earlier rounds have requested this many leading blocks of the first group.
-        # The batches to request next. Each has its sender's index and its requests, which also release any senders that are not
-        # needed.
+        # The batches to request next, each as (sender index, requests). A batch may include requests that tell other senders that
+        # their KV is not needed.
         self._turns: deque[tuple[int, Sources]] = deque()
         self._metadata: dict[int, bytes] = {}
         if not self._has_blocks():
@@ -69,9 +76,9 @@ class GroupCredits(PartlyDirectCredits):
         return not (self._round or self._turns)
 
     def list_whole(self) -> list[Credit]:
-        """Return one transfer for each set of arrays that a direct path can fill.
+        """Return one batch for each set of cache arrays that can be transferred device to device.
 
-        None of them ends the hand-off on its sender.
+        The senders keep the hand-off open after these batches, because other arrays may still follow through host staging.
         """
         whole = []
         sources = self._sources
@@ -137,8 +144,8 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # Each request declares all blocks as cached. That makes the sender measure progress by the request's stated share of the
-        # hand-off instead of by blocks, and reply with the metadata.
+        # Each request declares all blocks as cached on the receiver. The sender then counts the request as 1 / num_segments of
+        # the hand-off, instead of counting blocks, and includes the hand-off's metadata in its reply.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
@@ -151,7 +158,7 @@ class GroupCredits(PartlyDirectCredits):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            # Number the segments so that only the final request to a sender has the last number.
+            # Only the final request to a sender may have the number num_segments - 1, which marks the last segment.
             number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))

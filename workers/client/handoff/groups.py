@@ -1,8 +1,11 @@
-"""Describes a cache whose arrays differ in shape or in their block tables, and packs it for hand-offs.
+"""Describes a cache whose arrays differ in shape or in their block tables, and packs it into staging slots for hand-offs.
 
-A *piece* is a run of one array's data. Its ``layer`` is the index of an array among those of all groups. With ``num_shards`` 0
-its units are whole blocks, and otherwise the rows in front of the sharded axis. Both sides number a group's blocks so that its
-table ends at ``MAX_BLOCKS``, which aligns a sliding window with the end of a longer one.
+A receiver requests data as ``Piece`` messages, each a slice of one array. ``Piece.layer`` is the array's index, counted across
+all cache groups. A piece counts whole blocks if its ``num_shards`` is 0. Otherwise it counts rows, where a row is the data at one
+index of the axes before the tensor-parallel axis.
+
+Both sides number a group's blocks so that its block table ends at ``MAX_BLOCKS``. A receiver's short sliding-window table thus
+lines up with the end of the sender's longer table.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ from kvferry.workers.handoff.packing import Cells, Move, Packed, Part, SizedPiec
 
 __all__ = ["CacheArray", "CacheGroup", "GroupRank", "GroupedCache", "Share"]
 
-# A hand-off moves whole slots. This size keeps the unused end of the last one small, and a long prompt's block table short.
+# The target size of a staging slot. Hand-offs move whole slots, so larger ones would waste more of the last slot, and smaller
+# ones would lengthen a long prompt's block table.
 _SLOT_BYTES = 1 << 20
 _MAX_CACHED_VIEWS = 4096
 _MAX_CACHED_SOURCES = 64
@@ -45,9 +49,9 @@ class CacheArray:
     parallelism, every rank lists the arrays of the whole model, and those of other stages with 0 blocks.
 
     Attributes:
-        tp_axis: The axis that the ranks share out in order, such as that of the KV heads.
-        tp_sizes: The whole model's size of that axis, or of each of its sections that are shared out separately. Consecutive
-            ranks hold the same element of a section that is smaller than their number.
+        tp_axis: The axis that is split across the ranks in rank order, such as the axis of the KV heads.
+        tp_sizes: The unsharded size of ``tp_axis``. If the axis concatenates sections that are split separately, give one size
+            per section. If a section has fewer elements than there are ranks, consecutive ranks hold the same element.
         is_replicated: Whether all ranks hold the same values.
     """
 
@@ -60,7 +64,10 @@ class CacheArray:
 
 @dataclass(frozen=True, eq=False)
 class CacheGroup:
-    """Arrays that share a block table. With ``is_window``, a receiver may take only the last of a sender's blocks."""
+    """Cache arrays that share a block table.
+
+    ``is_window`` marks a sliding-window group, whose receiver may list fewer blocks than the sender and gets the trailing ones.
+    """
 
     arrays: Sequence[CacheArray]
     _: KW_ONLY
@@ -68,7 +75,10 @@ class CacheGroup:
 
 
 class GroupRank(NamedTuple):
-    """A rank with cache groups. Bit ``i`` of ``missing`` is set if only other pipeline stages have array ``i``."""
+    """The tensor-parallel position of a rank, and which of the model's cache arrays it lacks.
+
+    Bit ``i`` of ``missing`` is set if array ``i`` belongs to another pipeline stage.
+    """
 
     tp_rank: int
     tp_size: int
@@ -82,7 +92,10 @@ class GroupRank(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The part of one cache ``array`` that this rank receives from one sender. Empty ``shards`` stand for whole pages."""
+    """The data of one cache ``array`` that this rank receives from one sender.
+
+    ``shards`` is a range of tensor-parallel shards, such as KV heads. If it is empty, the sender's pages are copied whole.
+    """
 
     group: int
     array: int
@@ -110,13 +123,17 @@ class _Array(NamedTuple):
 
 
 class GroupedCache:
-    """The validated cache ``groups`` of the rank that ``spec`` names. Raises InvalidRequestError if they are invalid.
+    """One rank's validated cache groups, which are sets of arrays that share a block table.
+
+    The constructor raises InvalidRequestError if ``groups`` are invalid.
 
     Attributes:
-        layout: The layout of a staging pool without blocks. Its slots are opaque, and equal at every tensor-parallel size.
+        layout: The layout of the host staging pool, with a block count of 0. Its slots are plain bytes, and have the same size at
+            every tensor-parallel size.
         fingerprint: The spec's fingerprint, with a digest of the arrays' shapes in the whole model.
-        num_blocks: The number of slots that the whole cache would fill.
-        views: The number of each array's view. Arrays share one if they have the same group, rows and shards in the whole model.
+        num_blocks: The number of staging slots that the whole cache would fill.
+        views: For each array, the ID of its *view*, a set of arrays that RDMA or NIXL transfers together. Arrays share a view if
+            they have the same group, rows per page and model-wide shard counts.
     """
 
     def __init__(self, spec: KVSpec, groups: Sequence[CacheGroup]) -> None:
@@ -149,12 +166,13 @@ class GroupedCache:
         numbers = {form: number for number, form in enumerate(dict.fromkeys(forms), 1)}
         self.views = [numbers[form] for form in forms]
         self._cells = Cells(replace(self.layout, blocks=1))
-        # Views are cached, because the copier measures each array object that it has not seen before.
+        # Slices of the cache arrays are reused, because the host-device copier must look up the memory layout of each new array
+        # object.
         self._view = lru_cache(_MAX_CACHED_VIEWS)(self._view_units)
         self._assign = lru_cache(_MAX_CACHED_SOURCES)(self._list_shares)
 
     def check_blocks(self, blocks: Integers, *, distinct: bool = False) -> Indices:
-        """Return a copy of block IDs of the first group. Raises InvalidRequestError unless they are all in it."""
+        """Return a copy of ``blocks``. Raises InvalidRequestError unless all are valid block IDs of the first cache group."""
         return check_blocks(blocks, self._limits[0], distinct=distinct)
 
     def check_others(self, others: Sequence[Integers]) -> list[Indices]:
@@ -168,9 +186,9 @@ class GroupedCache:
         return tables
 
     def require_equal_lengths(self, tables: Sequence[Indices], sent: Sequence[int], source: GroupRank) -> None:
-        """Raise LayoutMismatchError unless a ``source`` has ``sent`` as many blocks in each group as ``tables`` expect.
+        """Check that the sender's block count in each cache group (``sent``) equals the length of the receiver's block table.
 
-        A sliding-window group may have sent more.
+        Raises LayoutMismatchError otherwise. In a sliding-window group, the sender may have more blocks.
         """
         for group in {each.group for index, each in enumerate(self._arrays) if source.holds(index) and len(each.pages)}:
             if sent[group] < len(tables[group]) or (sent[group] > len(tables[group]) and not self._are_windows[group]):
@@ -179,7 +197,7 @@ class GroupedCache:
     def assign(self, sources: Sequence[GroupRank]) -> list[Share]:
         """Return which shards of which arrays this rank receives from each sender.
 
-        Raises LayoutMismatchError if any is missing.
+        Raises LayoutMismatchError if no sender holds a shard that this rank needs.
         """
         return self._assign(tuple(sources))
 
@@ -188,7 +206,8 @@ class GroupedCache:
     ) -> dict[int, list[tuple[Piece, ...]]]:
         """Return the slices of KV to request from each sender, in batches of at most ``max_slots`` staging slots.
 
-        They cover the blocks in ``span`` of the first group, and with ``has_others`` all blocks of the other groups.
+        The slices cover the positions ``span`` of the first cache group's block table. If ``has_others`` is true, they also cover
+        all blocks of the other groups.
         """
         pieces: dict[int, list[SizedPiece]] = {}
         for _, index, source, part, shards in shares:
@@ -205,9 +224,10 @@ class GroupedCache:
         }
 
     def describe_views(self) -> dict[int, View]:
-        """Describe each set of this rank's arrays with the same form as one plain KV cache, for the direct paths.
+        """Describe each set of equally sharded arrays of a cache group as one plain KV cache, which RDMA or NIXL can address.
 
-        Raises ConfigError if the rank's arrays in a set are not consecutive.
+        Each array becomes a layer. Raises ConfigError if the arrays that this rank holds are not a consecutive range of their
+        set.
         """
         arrays: dict[int, list[_Array]] = {}
         for number, array in zip(self.views, self._arrays, strict=True):
@@ -215,15 +235,18 @@ class GroupedCache:
         return {number: _describe_view(own, self.rank) for number, own in arrays.items() if any(len(each.pages) for each in own)}
 
     def is_direct(self, share: Share) -> bool:
-        """Return whether a direct path can transfer these shards. It cannot if a page has several separately sharded sections."""
+        """Return whether the slice of a cache array in ``share`` can move device to device, without host staging.
+
+        Whole pages always can. A subset of a page's shards cannot if the page has several separately sharded sections.
+        """
         return not share.shards or len(self._arrays[share.array].parts) == 1
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[Indices], num_written: int = MAX_BLOCKS) -> Packed:
         """Locate the requested slices of KV in the blocks of ``tables``, and assign them staging slots.
 
-        Raises LayoutMismatchError unless this rank has all of them.
+        Raises LayoutMismatchError unless this rank has all the slices.
 
-        Only ``num_written`` leading entries of the first table are valid.
+        In the first cache group's table, only the first ``num_written`` blocks have been written and may be requested.
         """
         sized = list(map(self._measure, pieces))
         rows = [self._find_rows(piece, tables, num_written) for piece in pieces]
@@ -301,9 +324,10 @@ def _describe(described: CacheArray, group: int, name: str, rank: GroupRank) -> 
 
 
 def _describe_view(arrays: Sequence[_Array], rank: GroupRank) -> View:
-    """Describe arrays as a KV cache for a direct path, with a layer per array, a token per row and a head per shard.
+    """Describe cache arrays as a plain KV cache, which RDMA or NIXL can address.
 
-    A page with several sections is one head, of which the model has as many as there are ranks with different pages.
+    Each array becomes a layer, each row of a page a token, and each tensor-parallel shard a head. A page with several separately
+    sharded sections is treated as a single head. The model-wide head count is then the number of ranks whose pages differ.
     """
     held = [index for index, each in enumerate(arrays) if len(each.pages)]
     first = arrays[0]
@@ -357,7 +381,10 @@ def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
 
 
 def _assign_shards(parts: Sequence[Part], reader: GroupRank, sources: Sequence[GroupRank | None]) -> list[tuple[int, int, range]]:
-    """Return (source, part, shards) for each read that ``reader`` needs of an array. A source is None if it lacks the array."""
+    """Choose the senders from which the rank ``reader`` gets its tensor-parallel shards of one cache array.
+
+    Returns (index in ``sources``, index in ``parts``, shards) for each read. ``sources`` has None for a sender without the array.
+    """
     wanted = [reader.find_shards(part.num_shards) for part in parts]
     held = [[source.find_shards(part.num_shards) if source else range(0) for part in parts] for source in sources]
     if wanted in held:

@@ -1,7 +1,8 @@
 """Adapts a client's paged cache to the hand-off engine, through a bounded staging pool on each side or a direct device path.
 
-Only local copies touch a staged cache, so its hand-offs end without waiting for the peer. A direct receive can fail long before
-it is done. No method of the public classes blocks, except ``result``.
+With staging, only this process accesses the cache, so a hand-off can end without waiting for the peer. A direct (RDMA or NIXL)
+receive can fail long before the transfer stops writing its blocks, and counts as done only then. No method of the public classes
+blocks, except ``result``.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ _MAX_SECONDS = 1e9
 
 
 class _Source(NamedTuple):
-    """A sending rank: its sidecar's HOST:PORT, its index there, and the largest segment that it can stage.
+    """The parsed address of a sending rank: its sidecar's HOST:PORT, its index on that sidecar, and its max blocks per request.
 
-    Only a rank with cache groups states its ``group_rank``.
+    ``group_rank`` is the sender's tensor-parallel position, or None unless it registered its cache as a list of ``CacheGroup``.
     """
 
     sidecar: str
@@ -87,7 +88,7 @@ class PagedCache:
 
     @property
     def is_attached(self) -> bool:
-        """Whether the sidecar is there. While it is not, hand-offs fail with PeerUnavailableError."""
+        """Whether the cache is connected to its sidecar. While it is not, hand-offs fail with PeerUnavailableError."""
         return self._session.attachment is not None
 
     def send(
@@ -95,8 +96,8 @@ class PagedCache:
     ) -> OutgoingHandoff:
         """Offer ``num_blocks`` blocks under a unique ``name``. Supply them with :meth:`OutgoingHandoff.write`.
 
-        ``num_receivers`` is the number of ranks that list this one as a source. A ``reusable`` name can be sent again after
-        success, so a surplus receiver waits instead of failing.
+        ``num_receivers`` is the number of ranks that list this one as a source. If ``reusable`` is true, the name can be sent
+        again after success, and a receiver beyond ``num_receivers`` waits for that next send instead of failing.
         """
         if not (1 <= index(num_blocks) <= MAX_BLOCKS and 1 <= index(num_receivers) <= MAX_BLOCKS):
             raise InvalidRequestError(
@@ -119,14 +120,18 @@ class PagedCache:
         staged: bool = False,
         timeout: float | None = None,
     ) -> IncomingHandoff:
-        """Receive the hand-off ``name`` into ``blocks``, before or after its sender has started. On failure they are undefined.
+        """Receive the hand-off ``name`` into ``blocks``, before or after its sender has started.
+
+        After a failure, the contents of the blocks are undefined.
 
         Args:
-            source: The sender's :attr:`address`, or those of the ranks that together hold this rank's layers and heads once.
-            other_blocks: With cache groups, the blocks of each group after the first.
-            note: Up to 4 KiB for the senders' :meth:`expect`.
-            after: A device event behind the last use of the blocks. By default, the work queued on the current stream.
-            staged: Use no direct path, whatever the cache's ``device_path``.
+            source: The sender's :attr:`address`, or the addresses of several ranks that together hold each of this rank's layers
+                and heads exactly once.
+            other_blocks: If the cache is a list of :class:`CacheGroup`, the blocks of each group after the first.
+            note: Up to 4 KiB of the caller's own data, which :meth:`expect` returns on each sender.
+            after: A device event recorded after the last use of the blocks. By default, the receive waits for the work queued on
+                the current stream.
+            staged: Receive through host memory, whatever the cache's ``device_path``.
         """
         session = self._session
         jobs = self._session.context.jobs
@@ -161,7 +166,10 @@ class PagedCache:
         return Job(self._session.context.jobs, f"waiting for the receiver of {name}", work, timeout)
 
     def notify(self, name: str, sources: Sequence[str], note: bytes = b"") -> Job[None]:
-        """Send only a note, which completes :meth:`expect`, to ranks whose KV is not needed because others hold the same."""
+        """Send ``note`` to the senders ``sources`` without requesting KV, so that their :meth:`expect` calls return.
+
+        Use it for ranks whose KV is not needed, because the receiver gets the same KV from other ranks.
+        """
         return self._call_each(sources, _check_name(name), Action.NOTIFY, _check_note(note))
 
     def decline(self, name: str, sources: Sequence[str]) -> Job[None]:
@@ -173,11 +181,11 @@ class PagedCache:
         self._session.withdraw(_check_name(name))
 
     def unregister_memory(self, *, timeout: float | None = None) -> Job[None]:
-        """Close the direct paths before the cache's memory is unmapped. It fails unless all sends and receives are done."""
+        """Deregister the cache from RDMA and NIXL before its memory is unmapped. The job fails if a hand-off is unfinished."""
         return Job(self._session.context.jobs, "unregister_memory", self._session.unregister_memory, timeout)
 
     def register_memory(self, *, timeout: float | None = None) -> Job[None]:
-        """Open the direct paths to the memory that is now mapped at the cache's addresses, before it is used again."""
+        """Register the cache with RDMA and NIXL again after its memory was remapped. Call this before the next hand-off."""
         return Job(self._session.context.jobs, "register_memory", self._session.register_memory, timeout)
 
     def _plan_load(self, tables: Sequence[Indices], sources: Sequence[_Source], requests: Sources) -> Credits:
@@ -225,7 +233,7 @@ class _Handoff(CacheJob):
     def _finish(self, task: asyncio.Task[list[HandoffReport]]) -> None:
         if self._verdict.done():
             self._conclude(task)
-        else:  # The client was closed before the task could start.
+        else:  # The client was closed before the task could start, so the hand-off must be stopped here.
             self._verdict.add_done_callback(lambda _: self._jobs.loop.call_soon_threadsafe(self._conclude, task))
             self._session.engine.run(self._stop)
 
@@ -273,9 +281,11 @@ class OutgoingHandoff(_Handoff):
         """Send the next ``blocks`` of one layer, or of all layers. Call it from one thread. After a failure it has no effect.
 
         Args:
-            other_blocks: With cache groups, ``blocks`` are of the first group, and the last write adds all those of the others.
+            other_blocks: If the cache is a list of :class:`CacheGroup`, all blocks of each group after the first. Pass them only
+                with the last write. ``blocks`` always belongs to the first group.
             metadata: Up to 1 MiB for the receivers, such as the first token. The last non-empty value is delivered.
-            after: A device event behind the kernels that compute the pages. By default, the work queued on the current stream.
+            after: A device event recorded after the kernels that compute the pages. By default, the send waits for the work
+                queued on the current stream.
         """
         ids = self._tensors.check_blocks(blocks)
         layers = range(len(self._num_written))
@@ -348,7 +358,7 @@ class IncomingHandoff(_Handoff):
         return self._load.metadata
 
     def _stop(self) -> None:
-        # Operators see this text as the reason why the blocks are still held.
+        # If the aborted transfer keeps its blocks from being reused, operators see this text as the reason.
         what = self._error.what if self._error else f"{self._what} was aborted"
         self._session.engine.receiver.abort(self._load, CancelledByCallerError(what))
 
@@ -367,7 +377,8 @@ class IncomingHandoff(_Handoff):
             self._report(load)
 
     def _report(self, load: Incoming) -> None:
-        # A failed load is declined at every sender, because some may have no request in flight that would tell them.
+        # Send DECLINE to every sender of a failed receive. A sender with no request in flight would not learn of the failure
+        # otherwise.
         if load.error is not None and load.plan is not None:
             engine = self._session.engine
             declines = tuple((address, Request(each.name, Action.DECLINE, each.local_rank)) for address, each in load.watched)

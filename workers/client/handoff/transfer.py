@@ -41,16 +41,18 @@ _FLUSH_SECONDS = 1.0  # Closing waits this long, so that the response to the las
 
 
 class CacheJob(Job[list[HandoffReport]]):
-    """A hand-off, as its session tracks it. ``uses_blocks`` is false if it only contacts peers."""
+    """A background hand-off job of a client's paged cache. ``uses_blocks`` is false if it only sends messages and moves no KV."""
 
     uses_blocks = True
 
 
 class TransferSession(PoolSession):
-    """Keeps one rank attached to its staging pool. With ``groups``, the slots hold packed cache groups instead of blocks.
+    """Keeps one rank attached to the sidecar's staging pool, the host memory through which its hand-offs pass.
+
+    ``groups`` is given if the cache is a list of ``CacheGroup``. A staging slot then holds packed array slices, not one KV block.
 
     Attributes:
-        address: The source under which receivers reach this rank, as of its latest attachment.
+        address: The string that receivers pass as ``source`` to reach this rank. Each attachment to the sidecar updates it.
         count_requests: Returns the number of requests for which a drain must wait, apart from hand-offs.
         handoffs: The hand-offs that are not done.
     """
@@ -71,7 +73,8 @@ class TransferSession(PoolSession):
         self.handoffs: set[CacheJob] = set()
         self._direct = direct
         self.copier = direct.copier if direct else Copier(open_device(pages[0]))
-        # The event loop's thread needs the device, because it frees the caller's events even if it never submits a copy.
+        # Make the cache's device current on the event loop's thread, which frees the caller's device events even if it never
+        # submits a copy.
         self.copier.device.bind_thread()
         self._address_suffix = f"/{groups.tp_rank}/{groups.tp_size}/{groups.missing:x}" if groups else ""
         pages = () if groups else pages
@@ -87,13 +90,16 @@ class TransferSession(PoolSession):
         self._expected: dict[RequestId, Future[bytes]] = {}
 
     async def expect(self, name: RequestId) -> bytes:
-        """Return the note of the first receiver that requests ``name``. Cancelling the wait withdraws the hand-off."""
+        """Wait until a receiver requests the hand-off ``name``, and return the bytes that it passed as ``note``.
+
+        Cancelling the wait fails the hand-off for its receivers.
+        """
         await self.use()
         if (note := self._expected.get(name)) is None:
             note = self._expected[name] = Future()
             self.engine.run(self.engine.post, Expect(name))
         waiting = asyncio.wrap_future(note)
-        # The exception is retrieved here, because the caller may have been cancelled before it arrives.
+        # Retrieve the exception, so that asyncio does not log it as never retrieved if the caller was cancelled first.
         waiting.add_done_callback(lambda each: each.cancelled() or each.exception())
         try:
             return await asyncio.shield(waiting)

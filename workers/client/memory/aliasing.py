@@ -59,7 +59,10 @@ class _View(NamedTuple):
         return False
 
     def place(self, memory: Bytes, start: int) -> npt.NDArray[Any]:
-        """Return an integer array with this tensor's strides in scratch ``memory``, which stands for addresses from ``start``."""
+        """Return an integer array that lays this tensor out in the scratch buffer ``memory``, with the same strides.
+
+        Byte 0 of ``memory`` corresponds to the real address ``start``, so tensors that overlap also overlap in the buffer.
+        """
         unit = math.gcd(self.itemsize, 8)
         return np.ndarray((*self.shape, self.itemsize // unit), f"u{unit}", memory, self.address - start, (*self.strides, unit))
 
@@ -69,7 +72,7 @@ def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, 
 
     The writes to each group of overlapping tensors are rehearsed in scratch memory and read back.
     """
-    # Tensors that share memory both here and in the published weights count as a single write.
+    # Tensors that are tied both in state_dict and in the published weights cannot conflict, so only one of them is checked.
     writes = {(_View.of(tensor), entries[name].offset): name for name, tensor in state_dict.items() if tensor.nbytes}
     for group in _group_by_span({name: view for (view, _), name in writes.items()}):
         if len(group) == 1 and not any(view.may_overlap_itself for view in group.values()):
@@ -103,9 +106,10 @@ def _group_by_span(views: Mapping[str, _View]) -> Iterator[dict[str, _View]]:
 
 
 def require_tied_head(model: Any, entries: Mapping[str, Entry], read: Callable[[Entry], Bytes]) -> None:
-    """Raise LayoutMismatchError if a torch module uses its input embeddings as ``lm_head``, but the published ones differ.
+    """Raise LayoutMismatchError if ``model`` ties ``lm_head`` to its input embeddings, but the published weights do not.
 
-    An engine renames and shards what it loads, so the published embeddings are recognized by having the head's shape.
+    An engine renames and shards what it loads, so the published embeddings cannot be found by name. Any other published tensor
+    with the shape of ``lm_head`` is a candidate.
     """
     if not _has_tied_head(model):
         return

@@ -39,9 +39,9 @@ __all__ = [
 ]
 
 Array: TypeAlias = Any
-"""A numpy array or a torch tensor. Public methods also take what :func:`as_array` turns into one."""
+"""A numpy array or a torch tensor. The client's public methods also accept other frameworks' tensors that support DLPack."""
 
-# Below this run length, numpy's strided loop beats building one extent per run.
+# If contiguous runs are shorter than this many bytes, numpy's strided copy is faster than listing each run for the native copy.
 _MIN_RUN_BYTES = 512
 _BYTES_PER_THREAD = 8 << 20  # For fewer bytes, starting a copy thread costs more time than it saves.
 _MAX_THREADS = 4
@@ -147,7 +147,7 @@ def bind_thread(array: Array) -> None:
 
 
 def record_events(arrays: Iterable[Array]) -> list[DeviceEvent]:
-    """Return events behind the work that this thread has queued on the devices of ``arrays``."""
+    """Record and return an event on each device of ``arrays``. It completes after the work that this thread has queued there."""
     by_device = {array.device: array for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
     return [_DeviceEvent(device, device.record_event()) for device in map(open_device, by_device.values())]
 
@@ -164,7 +164,7 @@ def copy_bytes(dst: Bytes, src: Bytes) -> None:
 
 
 def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> None:
-    """Do ``dst[dst_rows] = src[src_rows]`` for results of :func:`as_integers`, of which one may be on a device."""
+    """Do ``dst[dst_rows] = src[src_rows]`` for two integer arrays, of which at most one is a torch tensor on a device."""
     if isinstance(dst, np.ndarray) and isinstance(src, np.ndarray):
         _copy_host_rows(dst, dst_rows, src, src_rows)
         return

@@ -17,7 +17,7 @@ from kvferry.workers.client.spec import get_numpy_dtype
 
 __all__ = ["view_tensor"]
 
-# The numbers and structures are those of dlpack.h.
+# The constants and ctypes structures below mirror the definitions in dlpack.h.
 _HOST_DEVICES = (1, 3, 11)  # These DLPack device types are plain memory, and memory pinned by CUDA or ROCm.
 _GPU_DEVICES = (2, 10)  # These DLPack device types are CUDA and ROCm.
 _KINDS = {0: "int", 1: "uint", 2: "float", 4: "bfloat", 5: "complex"}
@@ -57,13 +57,15 @@ class _VersionedTensor(ctypes.Structure):
 def view_tensor(tensor: Any, name: str, *, allows_gpu: bool) -> Any:
     """Return a view that keeps the memory of ``tensor`` alive: a numpy array for host memory, or a torch tensor for a GPU.
 
-    A GPU view is ordered only behind the work that its framework has queued so far, so do not keep it for later calls.
+    A GPU view is synchronized only with the kernels that the tensor's framework has queued so far, so do not keep it for later
+    calls.
 
     Raises:
         InvalidRequestError: The tensor cannot be exported, or its device or dtype is not supported.
     """
     try:
-        tensor = tensor.detach() if hasattr(tensor, "detach") else tensor  # Paddle does not export trainable tensors.
+        # Paddle refuses DLPack export of a tensor that requires gradients, so detach it first.
+        tensor = tensor.detach() if hasattr(tensor, "detach") else tensor
         device = int(tensor.__dlpack_device__()[0])
         if device in _HOST_DEVICES:
             return _view_capsule(_export(tensor))
@@ -82,7 +84,7 @@ def view_tensor(tensor: Any, name: str, *, allows_gpu: bool) -> Any:
 def _export(tensor: Any) -> object:
     try:
         return tensor.__dlpack__(max_version=(1, 1), copy=False)
-    except TypeError:  # The producer predates DLPack 1.0.
+    except TypeError:  # The tensor's framework predates DLPack 1.0, and does not accept max_version or copy.
         return tensor.__dlpack__()
 
 

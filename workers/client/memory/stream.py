@@ -16,7 +16,7 @@ __all__ = ["BlockStream"]
 
 
 class BlockStream:
-    """The bytes of ``blocks``, in their order. ``memory`` is a block-major pool."""
+    """Presents the scattered ``blocks`` of a pool as one byte stream. In the pool's ``memory``, each block is contiguous."""
 
     def __init__(self, memory: Bytes, blocks: Sequence[BlockId], block_bytes: int) -> None:
         starts = [place for place, block in enumerate(blocks) if not place or block != blocks[place - 1] + 1]
@@ -28,7 +28,10 @@ class BlockStream:
         ]
 
     def list_views(self, offset: int, nbytes: int) -> list[Bytes]:
-        """Return the contiguous pieces of a range. Raises ProtocolError if it ends beyond the stream."""
+        """Return the views of pool memory that make up a byte range of the stream.
+
+        Raises ProtocolError if it is out of bounds.
+        """
         views = []
         end = offset + nbytes
         while offset < end:
@@ -46,7 +49,7 @@ class BlockStream:
             copy_bytes(*((piece, part) if to_stream else (part, piece)))
 
     def read(self, offset: int, nbytes: int) -> Bytes:
-        """Return a view of a range, or a copy if it is not contiguous in the pool."""
+        """Return ``nbytes`` of the stream from ``offset``: as a view if they are contiguous in the pool, otherwise as a copy."""
         if len(views := self.list_views(offset, nbytes)) == 1:
             return views[0]
         self.copy(offset, data := np.empty(nbytes, np.uint8), to_stream=False)

@@ -31,15 +31,18 @@ Integers: TypeAlias = Sequence[int] | Array
 
 
 class KVTensors:
-    """A validated view of the argument ``name``. Create it on the thread that queued the kernels which use the tensors.
+    """A view of the caller's KV tensors, validated against ``spec``. Error messages refer to the tensors as ``name``.
+
+    Create it on the thread that queued the kernels which use the tensors, so that copies wait for those kernels.
 
     Args:
         num_tokens: If given, each K and V must be ``[num_tokens, heads, head_dim]``. Otherwise it is a paged cache,
             ``[blocks, block_tokens, heads, head_dim]``, or with a head-major spec ``[blocks, heads, block_tokens, head_dim]``.
-        is_kept: Whether the view outlives the call, so that the caller's later kernels use the tensors too.
+        is_kept: Whether the view outlives the client call, as for a registered cache. GPU tensors must then be torch tensors,
+            because hand-offs cannot wait for another framework's later kernels.
 
     Raises:
-        InvalidRequestError: An axis or the dtype differs from the spec. ``field`` names it.
+        InvalidRequestError: An axis or the dtype differs from the spec. The error's ``field`` says which.
     """
 
     def __init__(
@@ -54,7 +57,8 @@ class KVTensors:
             page = [("block_tokens", layout.block_tokens), ("heads", layout.heads)]
             middle = {"blocks": None, **dict(page[::-1] if spec.head_major else page)}
         self._axes = {"layers": layout.layers, "tensors": layout.tensors, **middle, "head_dim": layout.head_dim}
-        # Each array is keyed by its index into [layers, tensors], and is viewed with the block axis first.
+        # The caller's arrays, viewed with the block axis first. A key is the array's position in the caller's nested lists: (),
+        # (layer,) or (layer, K/V index).
         self._parts: dict[tuple[int, ...], Array] = {}
         for index, array in self._walk(kv, (), name):
             if writable:
@@ -75,7 +79,10 @@ class KVTensors:
         return check_blocks(blocks, self.num_blocks, distinct=distinct)
 
     def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
-        """Copy ``blocks`` to or from the ``slots`` of ``pool``, token-major integers ``[blocks, layers, tensors, ...]``."""
+        """Copy this cache's ``blocks`` to or from the blocks ``slots`` of the sidecar's ``pool``.
+
+        ``pool`` is an integer array ``[blocks, layers, tensors, block_tokens, heads, head_dim]``.
+        """
         if self._is_head_major:
             pool = pool.swapaxes(-3, -2)
         if not to_pool and len(self._parts) > 1:

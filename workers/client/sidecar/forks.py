@@ -70,7 +70,7 @@ class ForkGuard:
 
 def _is_grpc_running() -> bool:
     for thread in Path("/proc/self/task").glob("*/comm"):
-        with suppress(OSError):  # The thread has exited.
+        with suppress(OSError):  # The thread may have exited since /proc was listed.
             if thread.read_bytes().strip() == _GRPC_THREAD:
                 return True
     return False

@@ -26,9 +26,10 @@ class Job(Generic[T]):
     """An operation in the background. It is done only when it has stopped accessing the caller's tensors. Thread-safe.
 
     Attributes:
-        future: The outcome, for ``add_done_callback``. Callbacks run on the client's thread and must not block.
-        outcome: Resolves as soon as :meth:`result` would not block. That is before ``future`` only for a failed direct receive,
-            whose blocks may still be written.
+        future: Resolves when the job is done, and supports ``add_done_callback``. Callbacks run on the client's thread and must
+            not block.
+        outcome: A future that resolves as soon as success or failure is known. It resolves earlier than ``future`` only for a
+            failed device-to-device receive, whose blocks may still be written.
     """
 
     _may_be_held = False
@@ -62,7 +63,7 @@ class Job(Generic[T]):
                 wait([latest])
 
     def abort(self, error: KvferryError | None = None) -> None:
-        """Make the operation fail soon, by default with CancelledByCallerError. It keeps its tensors until it is done."""
+        """Make the operation fail soon, by default with CancelledByCallerError. It may access its tensors until it is done."""
         self._jobs.loop.call_soon_threadsafe(self._cancel, error or CancelledByCallerError(f"{self._what} was aborted"))
 
     def __await__(self) -> Generator[Any, None, T]:

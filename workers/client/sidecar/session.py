@@ -19,7 +19,10 @@ __all__ = ["Context", "PoolSession"]
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What the parts of a client share. ``wait_for_sidecar`` returns once an embedded sidecar has started."""
+    """The state that a client's store, hand-off and weights sessions share.
+
+    ``wait_for_sidecar`` returns once the client's own sidecar has started, or at once if the client uses an external one.
+    """
 
     jobs: Jobs
     socket_dir: Path
@@ -28,7 +31,10 @@ class Context:
 
 
 class PoolSession(Session):
-    """Attaches as ``worker`` on first use, and again whenever the sidecar returns. Event loop only."""
+    """A client's connection to one memory pool of its sidecar. Use it only on the client's event loop.
+
+    It attaches on first use and again after losing the sidecar. ``worker`` describes the client to the sidecar.
+    """
 
     def __init__(self, context: Context, worker: WorkerInfo) -> None:
         super().__init__()
@@ -81,7 +87,10 @@ class PoolSession(Session):
                 lost.arena.close()
 
     async def leave_arena(self) -> None:
-        """End any other access to a lost session's shared memory, which the sidecar may then give to another process."""
+        """Stop using the pool's shared memory after the sidecar was lost, because it may give that memory to another process.
+
+        Subclasses override this if anything besides the client's running operations accesses the memory.
+        """
 
     async def _await_first(self) -> None:
         self.context.jobs.follow_progress(self.context.socket_dir)

@@ -50,13 +50,17 @@ T = TypeVar("T")
 MAX_KEYS = 1 << 17  # This many keys keep a call within the size limit of a control message.
 # A copy of this size takes about a millisecond, so it is not worth two thread switches.
 _MAX_INLINE_BYTES = 8 << 20
-# The sidecar drops a client that stalls for several seconds, so a longer read confirms that it still held its blocks.
+# A read that takes longer than this asks the sidecar to confirm that its blocks were still protected from eviction. The sidecar
+# drops a client that stalls for several seconds, and may then reuse the blocks.
 _MAX_UNCONFIRMED_SECONDS = 1.0
 _RETRY_SECONDS = 0.2
 
 
 class Blocks(Protocol):
-    """A caller's memory, addressed by block. :class:`KVTensors` documents the members."""
+    """A caller's KV memory, addressed by block.
+
+    ``copy`` moves blocks to or from the sidecar's pool. ``events`` are the device events that must complete before a copy.
+    """
 
     @property
     def events(self) -> Sequence[Any]: ...
@@ -65,9 +69,10 @@ class Blocks(Protocol):
 
 
 class Named(NamedTuple):
-    """The caller's ``names`` for the leading blocks of a read, and the salts that give their keys in each rank's private pool.
+    """Lets the sidecar find blocks that earlier kvferry versions stored in a separate pool for each rank.
 
-    With these, the sidecar finds the blocks that earlier releases stored per rank.
+    ``names`` are the caller's unhashed keys for the leading blocks of a read. Hashing them with a rank's entry of ``shard_salts``
+    gives their block keys in that rank's pool.
     """
 
     names: Sequence[str]
@@ -79,10 +84,13 @@ class _RejoinError(Exception):
 
 
 class StoreSession(PoolSession):
-    """The store of one rank. With ``replaces``, attaching discards the blocks of another model instead of failing.
+    """One rank's connection to the sidecar's store pool, through which it puts and gets KV blocks.
 
-    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools. Reads tell the sidecar ``token_salt``,
-    which lets operators look up stored prompts, including those from the client's earlier runs.
+    If the pool holds another model's blocks, attaching fails, or discards them if ``replaces`` is true. ``sharing`` selects a
+    pool that several ranks share, and is ignored if the sidecar is too old for that.
+
+    Each read sends ``token_salt``, the salt with which the client hashes tokens into block keys. The sidecar needs it to let
+    operators look up stored prompts, including those from the client's earlier runs.
     """
 
     _wants_framed = True
@@ -92,7 +100,8 @@ class StoreSession(PoolSession):
     ) -> None:
         layout = replace(spec.layout, order=CROSS_LAYER)
         fingerprint = spec.fingerprint
-        # The rank's description for a pool of its own. Its non-empty target address makes the sidecar allocate the blocks.
+        # The WorkerInfo with which this rank attaches if it does not share its pool. Its target address is not empty, which tells
+        # the sidecar to manage the allocation of the pool's blocks.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec
@@ -102,7 +111,7 @@ class StoreSession(PoolSession):
         self._sharing = sharing
 
     async def is_shared(self) -> bool:
-        """Wait for the sidecar, and return whether this rank shares its pool. This does not attach."""
+        """Wait until the sidecar is up, and return whether this rank shares a store pool with others. This does not attach."""
         if self._sharing is None:
             return False
         self.context.jobs.follow_progress(self.context.socket_dir)
@@ -111,7 +120,7 @@ class StoreSession(PoolSession):
             socket_dir = resolve_socket_dir(self.context.socket_dir)
             try:
                 await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
-            except OverloadedError:  # A sidecar that refuses an occupied pool is too old to share pools.
+            except OverloadedError:  # The sidecar refused to open a pool that another rank uses, so it is too old to share pools.
                 return False
             except PeerUnavailableError:
                 self._is_unreachable = True
@@ -155,7 +164,7 @@ class StoreSession(PoolSession):
             _require_same_format(self.worker, pool)
         return socket_dir / pool.name
 
-    # The parameter must stay named ``error``, because that name is part of a released API.
+    # The parameter of on_lost() must stay named ``error``, because callers of earlier kvferry versions may pass it by keyword.
     async def on_lost(self, error: PeerUnavailableError) -> None:
         await super().on_lost(error)
         if self._sharing is not None:
@@ -175,9 +184,12 @@ class StoreSession(PoolSession):
         part: int = 0,
         num_parts: int = 1,
     ) -> int:
-        """Store all blocks or none, and return their number. ``key_salt`` lets operators find them by their prompt.
+        """Store all blocks or none, and return their number.
 
-        With ``num_parts``, ``tensors`` copy only one ``part``. The blocks are stored once other clients have put the others.
+        ``key_salt`` is the salt that was hashed into ``keys``. The sidecar needs it to let operators find blocks by their prompt.
+
+        If ``num_parts`` exceeds 1, that many clients each write one slice of every block, and this one writes slice number
+        ``part``. The blocks become readable once all slices are written.
         """
         attachment = await self.use()
         if len(keys) > (limit := count_max_keys(attachment)):
@@ -209,7 +221,7 @@ class StoreSession(PoolSession):
         return kv
 
     async def lookup(self, keys: tuple[BlockKey, ...]) -> int:
-        """Restore the longest available prefix into the pool, and return its length."""
+        """Fetch the longest stored prefix of ``keys`` into the sidecar's memory, and return its length in blocks."""
         return await self.read(keys, None, 0.0)
 
     async def read(
@@ -221,7 +233,10 @@ class StoreSession(PoolSession):
         *,
         skip_objects: bool = False,
     ) -> int:
-        """Return the length of the longest available prefix, after copying it to what ``get_target`` returns for that length."""
+        """Read the longest stored prefix of ``keys``, and return its length in blocks.
+
+        ``get_target(length)`` returns the destination tensors and block IDs. If ``get_target`` is None, nothing is copied.
+        """
         attachment = await self.use()
         started = time.monotonic()
         with self.hold(attachment, keys[: count_max_keys(attachment)], retention) as hold:
@@ -252,7 +267,10 @@ async def run_copy(copy: Callable[[], T], nbytes: int) -> T:
 
 
 async def confirm_read(hold: Hold, started: float) -> None:
-    """After a slow read that began at ``started``, raise KvferryError if the sidecar has released its blocks meanwhile."""
+    """Raise KvferryError if the sidecar may have reused the blocks during a read, so that the copied data may be wrong.
+
+    The sidecar is asked only if the read, which began at the monotonic time ``started``, was slow enough for that to happen.
+    """
     if time.monotonic() - started > _MAX_UNCONFIRMED_SECONDS:
         await hold.release()
 
@@ -265,12 +283,12 @@ async def _copy(attachment: Attachment, slots: Sequence[BlockId], tensors: Block
 
 
 async def _supports_sharing(socket_dir: Path) -> bool:
-    """Recognize a sidecar with shared pools by ProbeBlocks, which was added with them."""
+    """Return whether the sidecar lets ranks share a pool, by trying the ProbeBlocks RPC, which came in the same version."""
     try:
         await request_pool(socket_dir, api.PROBE_BLOCKS, ())
     except KvferryError as error:
-        # Only a ProtocolError means that the RPC is unknown. Other errors are normal, as no worker is attached to the primary
-        # pool.
+        # Only a ProtocolError means that the sidecar lacks the RPC. Other errors are expected, because this call goes to the
+        # sidecar's default pool, to which no worker is attached.
         return not isinstance(error, ProtocolError)
     return True
 

@@ -22,16 +22,18 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["PartClient"]
 
-_MAX_NAMES = 1 << 14  # This many names keep a lookup within the size limit of a control message.
+_MAX_NAMES = 1 << 14  # A lookup sends at most this many unhashed block keys, to stay within the size limit of a control message.
 
 
 class PartClient(Client):
-    """Attaches to the shared pool that ``sharing`` names, with the blocks of ``spec``. Any other format in it is discarded.
+    """A client for ranks that each read and write their own slice of the blocks in one shared store pool.
+
+    Attaching discards the pool's contents if their format differs from ``spec``, which describes a whole block.
 
     Args:
-        shards: The specs with which single ranks stored the parts of these blocks. The sidecar converts their data. With None,
-            ``spec`` is that of a single rank, as for a :class:`Client`.
-        piece_bytes: How their blocks make up a whole one. See :class:`ShardFormat`.
+        shards: The spec of each rank's slice, with which the sidecar converts data that ranks stored separately. If it is None,
+            ``spec`` describes a single rank's blocks, as for a :class:`Client`.
+        piece_bytes: The size of the chunks in which the ranks' blocks are interleaved in a whole block. See :class:`ShardFormat`.
     """
 
     def __init__(
@@ -60,9 +62,10 @@ class PartClient(Client):
         return Job(self._jobs, "can_write_parts", self._store.can_write_parts, timeout).result()
 
     def write(self, names: Sequence[str], blocks: Blocks, share: Share, extra: ExtraKeys | None = None) -> int:
-        """Store this rank's part of a block per name, and return their number. They can be read once all parts are stored.
+        """Store this rank's slice of one block per name, and return the number of blocks.
 
-        With ``extra``, each name stands for its page's blocks in that pool.
+        A block can be read once all ranks have stored their slices. ``extra`` selects an auxiliary cache, such as sliding-window
+        KV or recurrent state. Each name then stands for all the blocks that hold one page of that cache.
         """
         store, space = self._get_store()
         keys = _derive_keys(space, names, extra)
@@ -80,10 +83,13 @@ class PartClient(Client):
         extra: ExtraKeys | None = None,
         skip_objects: bool = False,
     ) -> int:
-        """Return the number of blocks before the first missing one, after copying their blocks to ``blocks``, if given.
+        """Return the number of stored blocks before the first missing one, and copy them to ``blocks`` unless that is None.
 
-        ``converts`` says that earlier releases may have stored these names per rank, for the sidecar to convert. ``extra`` is as
-        for :meth:`write`. ``skip_objects`` leaves out the object store.
+        Args:
+            converts: Also look for blocks that earlier kvferry versions stored per rank, which the sidecar then converts.
+            extra: Selects an auxiliary cache, such as sliding-window KV. Each name then stands for the blocks of one of its
+                pages.
+            skip_objects: Do not read from the object store.
         """
         store, space = self._get_store()
         named = Named(names[:_MAX_NAMES], self._list_salts()) if converts and self._shards else None

@@ -16,14 +16,14 @@ __all__ = ["Sharing", "plan_sharing"]
 
 @dataclass(frozen=True, slots=True)
 class Sharing:
-    """A store pool that ``num_ranks`` consecutive ranks share. It has the name of the first rank's own pool.
+    """Describes a store pool that ``num_ranks`` consecutive ranks share. The sidecar names the pool after the first of them.
 
-    If the ranks hold the same heads, the pool also has the first rank's format. If they hold different parts of each block,
-    ``shards`` has the format of each part.
+    If the ranks hold the same KV heads, the pool uses the first rank's block layout. If each holds a different slice of every
+    block, ``shards`` has the layout and model fingerprint of each slice.
     """
 
     first_local_rank: int
-    first_rank: int  # This rank replaces {rank} in --disk-dir.
+    first_rank: int  # The sidecar substitutes this number for {rank} in --disk-dir to get the pool's disk directory.
     num_ranks: int
     shards: tuple[ShardFormat, ...] | None = None
 
@@ -31,7 +31,7 @@ class Sharing:
         return OpenPool(PoolPurpose.STORE, self.first_local_rank, self.first_rank, num_ranks=self.num_ranks)
 
     def describe(self, worker: WorkerInfo, engine_id: str) -> WorkerInfo:
-        """Convert ``worker``, a rank's description for a pool of its own, into its description for the shared pool."""
+        """Return the ``WorkerInfo`` with which a rank attaches to the shared pool, given the one for an unshared pool."""
         if self.shards is not None:
             return replace(worker, engine_id=engine_id, shards=self.shards)
         layouts = Share(worker.layout, self.num_ranks).list_layouts()

@@ -20,7 +20,7 @@ __all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads"
 
 
 def make_value_spec(block_bytes: int) -> KVSpec:
-    """Describe the pool of a client that has no spec of its own."""
+    """Return a placeholder ``KVSpec`` with opaque blocks of ``block_bytes``, for a client that stores byte values but no KV."""
     return KVSpec(
         f"{VALUES_MODEL}{block_bytes}", layers=1, heads=1, head_dim=block_bytes, dtype="uint8", block_tokens=1, latent=True
     )

@@ -34,18 +34,21 @@ T = TypeVar("T")
 Parts = Sequence[Bytes]
 """The buffers that hold one value, in order."""
 
-_MAX_IN_FLIGHT = 8  # Each call works on at most this many values at once. A sidecar restores up to 16 at once.
+# Each call works on at most this many values at once, which is below the 16 that a sidecar can fetch into memory at once.
+_MAX_IN_FLIGHT = 8
 _MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
 _MAX_BULK_DELETES = 4096  # Bulk deletes use larger requests, because each request costs a pass over the disk's index.
-_MIN_OVERLAP_BYTES = 256 << 10  # Copying this much takes longer than waking the sidecar.
+# Before a copy of at least this size, queued requests are sent to the sidecar, since the copy takes longer than waking it.
+_MIN_OVERLAP_BYTES = 256 << 10
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
 
 
 class Values:
-    """The values in the pool of ``store``. Each is named by the key of its first block, the head. Event loop only.
+    """Puts, reads and deletes byte values in the pool of ``store``. Use it only on the client's event loop.
 
-    Set ``are_immutable`` if no put makes an earlier value of its key stale.
+    A value spans one or more blocks, and is identified by the key of the first, its *head*. Set ``are_immutable`` if putting a
+    key again never makes its earlier value stale.
     """
 
     def __init__(self, store: StoreSession) -> None:
@@ -62,10 +65,10 @@ class Values:
         retention: float,
         aliases: Sequence[BlockKey] = (),
     ) -> None:
-        """Replace the values one by one. If one is too large, nothing changes.
+        """Store each value under its key in ``heads``, replacing any old value. If one is too large, none is stored.
 
-        ``key_salt`` is the salt of the client's KV keys, which the pool must keep announcing. If the pool does not have the
-        default block size, ``aliases`` are the keys that the values would have with it.
+        ``key_salt`` is the salt of the client's KV block keys. It is sent along so that the pool goes on advertising it. Keys
+        depend on the pool's block size. If that is not the default, ``aliases`` has each value's key at the default size.
         """
         await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
@@ -123,7 +126,10 @@ class Values:
     async def get_parts(
         self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
     ) -> list[int | None]:
-        """Return the size of each value, after copying it to its buffers if ``fits(its size, their size)``."""
+        """Return the size of each value, or None on a miss, and scatter the value across its buffers in ``outs``.
+
+        A value is copied only if ``fits(value size, total size of its buffers)`` is true.
+        """
 
         def copy(index: int, stream: BlockStream, nbytes: int) -> int:
             if fits(nbytes, count_bytes(outs[index])):
@@ -133,7 +139,7 @@ class Values:
         return await self._read_each(heads, copy, 0.0)
 
     async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
-        """Restore each value into the pool, and return its size."""
+        """Fetch each value into the sidecar's memory, and return its size in bytes, or None on a miss."""
         return await self._read_each(heads, lambda _, __, nbytes: nbytes, retention, copies=False)
 
     async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
@@ -144,9 +150,10 @@ class Values:
         return found
 
     async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
-        """Remove all values whose keys carry ``marker`` from the fleet, except ``kept``. Return how many this sidecar had.
+        """Remove from all sidecars the values whose keys contain the tag ``marker``, except the keys in ``kept``.
 
-        Raises PeerUnavailableError, which says what is left, after it has done the rest.
+        Returns the number that the local sidecar had. If some cannot be removed, this removes the others and then raises
+        PeerUnavailableError, which says what is left.
         """
         request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
         try:
@@ -161,7 +168,7 @@ class Values:
         return removed.num_removed
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
-        """Remove the values whose keys carry ``marker`` from this sidecar, except ``kept``.
+        """Remove from the local sidecar the values whose keys contain the tag ``marker``, except the keys in ``kept``.
 
         Return their number, and whether the sidecar may have peers with further copies.
         """
@@ -180,7 +187,8 @@ class Values:
     async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
         """Return whether the sidecar has each value's first block.
 
-        A probe would miss a disk that is still opening, so an empty delete, which waits for the disk, is sent first.
+        The ProbeBlocks RPC misses blocks on a disk tier that is still opening. A DeleteBlocks RPC without keys is therefore sent
+        first, because that RPC waits for the disk.
         """
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
@@ -201,7 +209,8 @@ class Values:
     ) -> bool:
         """Write a value, or return False if the pool already has one under this key.
 
-        With ``verifies``, this also notices an old value that a reader restores during the copy.
+        If ``verifies`` is true, also return False if a concurrent read brought the key's old value back into the pool while the
+        new one was being copied.
         """
         header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
         keys = header.list_keys(head, self._block_bytes)
@@ -215,7 +224,8 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # The put took effect if its block has a version timestamp, even if another pool has replaced the value since.
+            # The sidecar timestamps a value's first block when it accepts the put. A timestamp thus proves success, even if a put
+            # through another pool has replaced the value since.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -228,20 +238,25 @@ class Values:
         _copy_parts(stream, value, header.nbytes, to_stream=True)
         end = HEADER_BYTES + header.nbytes
         for padding in stream.list_views(end, -end % self._block_bytes):
-            padding.fill(0)  # The block's earlier content must not reach disks and peers under this namespace.
+            # Zero the rest of the last block, or its old contents would leak to disks and peers as this tenant's data.
+            padding.fill(0)
 
     async def _read_each(
         self, heads: Sequence[BlockKey], take: Callable[[int, BlockStream, int], T], retention: float, *, copies: bool = True
     ) -> list[T | None]:
-        """Return ``take(index, stream, nbytes)`` for each value that is whole, and None for the others."""
+        """Read the values with the keys ``heads``, and return the callback's result for each, or None if any block is missing.
+
+        The callback ``take`` gets the value's index, a stream over its blocks and its size in bytes.
+        """
         attachment = await self._store.use()
         results: list[T | None] = [None] * len(heads)
 
         async def read(index: int) -> None:
             started = time.monotonic()
             keys: tuple[BlockKey, ...] = (heads[index],)
-            # A value's first block names its other blocks. If the sidecar did not lease those too, the first is released before
-            # all are leased together. Readers could otherwise deadlock, each waiting for the room that another holds.
+            # The header in a value's first block gives the keys of its other blocks. If the sidecar leased only the first, end
+            # that lease and then lease all together. Readers could otherwise deadlock, each waiting for pool space that another
+            # has leased.
             while True:
                 with self._store.hold(attachment, keys, retention) as hold:
                     if not await hold.lease(whole_value=len(keys) == 1):
@@ -272,7 +287,7 @@ def count_bytes(parts: Parts) -> int:
 
 
 def _copy_parts(stream: BlockStream, parts: Parts, nbytes: int, *, to_stream: bool) -> None:
-    """Copy a value of ``nbytes`` to or from the start of ``parts``."""
+    """Copy a value of ``nbytes`` between its pool blocks (``stream``) and the caller's buffers (``parts``), taken in order."""
     offset = 0
     for part in parts:
         stream.copy(HEADER_BYTES + offset, part[: max(0, nbytes - offset)], to_stream=to_stream)
@@ -285,7 +300,7 @@ async def _run_each(attachment: Attachment, work: Callable[[int], Awaitable[None
 
 
 async def _flush_and_copy(attachment: Attachment, copy: Callable[[], T], nbytes: int) -> T:
-    """Run a copy. If it is long, first send the other values' requests, so that the sidecar serves them meanwhile."""
+    """Run ``copy``. If it is large, first flush the queued RPCs to the sidecar, which can then serve them during the copy."""
     if attachment.framed and nbytes >= _MIN_OVERLAP_BYTES:
         attachment.framed.flush()
     return await run_copy(copy, nbytes)
@@ -297,7 +312,7 @@ async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool
 
 
 async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
-    """Make a call, and repeat it while the sidecar waits for its disk."""
+    """Call a sidecar RPC, and retry on OverloadedError, which the sidecar returns while it waits for its disk."""
     while True:
         try:
             return await attachment.ask(method, request)
@@ -308,13 +323,15 @@ async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], re
 async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:
     """Delete values from memory and disk, waiting for those that are being read.
 
-    Unless ``is_strict``, a failed disk is skipped. The sidecar deals with that disk's old copy when the new value is put.
+    If ``is_strict`` is false, a disk failure is ignored. That is for deletes that precede a put, because the put supersedes the
+    copy on the failed disk.
     """
     for first in range(0, len(heads), max_deletes):
         batch = left = tuple(heads[first : first + max_deletes])
         pause = _MIN_RETRY_SECONDS
         while True:
-            # Ignoring this error hides only a failed disk, because a lost sidecar also fails the next call.
+            # PeerUnavailableError means a failed disk or a lost sidecar. Suppressing it hides only the disk failure, because a
+            # lost sidecar also fails the probe below.
             with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
