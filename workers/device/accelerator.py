@@ -29,7 +29,7 @@ _MAX_BUFFER_BYTES = 16 << 20
 _MIN_DIRECT_BYTES = 28 << 10
 _MAX_SMALL_DESCRIPTORS = 32  # Up to this many small DMA copies cost less than launching a gather kernel.
 
-# Bounds the buffer and index of copy_gathered, unless one block is larger.
+# Bounds the device memory of a gathered copy's temporary buffer and row indices. One block is always allowed, even if larger.
 _MAX_GATHER_BYTES = 32 << 20
 _WORD_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 # Pinning a chunk of this size stalls the process's other CUDA calls for about 7 ms. Copies are split at chunk boundaries.
@@ -42,7 +42,8 @@ class TorchDevice(Device):
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._streams: dict[bool, torch.Stream] = {}  # Downloads (True) and uploads (False) each have a stream.
+        # Each copy direction has its own stream. The key is True for device-to-host copies.
+        self._streams: dict[bool, torch.Stream] = {}
 
     def bind_thread(self) -> None:
         torch.accelerator.set_device_index(self._device)
@@ -51,7 +52,8 @@ class TorchDevice(Device):
         return torch.accelerator.current_stream(self._device).record_event()
 
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
-        # The device and the stream are per thread. A stream context would switch back to device 0 and create a context there.
+        # Set this thread's device and stream permanently. Leaving a `with stream` block would switch back to device 0 and create
+        # a CUDA context there.
         self.bind_thread()
         if to_host not in self._streams:
             self._streams[to_host] = torch.Stream(self._device)
@@ -88,21 +90,23 @@ class TorchDevice(Device):
 
 
 class CudaDevice(TorchDevice):
-    """CUDA, and ROCm, which torch presents as CUDA.
+    """The device adapter for CUDA, and for ROCm, which torch presents as CUDA.
 
     In a process that has loaded vLLM's kernels, whole blocks and large pages are copied by one ``swap_blocks_batch`` call.
-    Everything else is gathered, and moved in two-dimensional copies where it is strided on the host.
+    Otherwise a kernel gathers the pages into a contiguous device buffer, which is copied with ``cuMemcpy2D`` where the host side
+    is strided.
 
     Attributes:
         has_batch_copy: Whether vLLM's kernels are loaded.
-        can_gather: If cleared, ``swap_blocks_batch`` also copies small pages one by one.
+        can_gather: Whether to use the gather kernel for small pages. If it is false, ``swap_blocks_batch`` also copies small
+            pages one by one.
     """
 
     pin_chunk_bytes = _PIN_CHUNK_BYTES
 
     def __init__(self, device: torch.device) -> None:
         super().__init__(device)
-        self._cuda: Any = torch.cuda  # torch.cuda is only partly annotated.
+        self._cuda: Any = torch.cuda  # Typed as Any, because torch.cuda lacks some type annotations.
         has_kernel = hasattr(torch.ops._C_cache_ops, "swap_blocks_batch")
         self._copy_batch: Any = getattr(sys.modules.get("vllm._custom_ops"), "swap_blocks_batch", None) if has_kernel else None
         self.has_batch_copy = self._copy_batch is not None
@@ -114,7 +118,8 @@ class CudaDevice(TorchDevice):
         }  # These lists keep the arguments of each stream's running copy alive.
 
     def bind_thread(self) -> None:
-        self._cuda.set_device(self._device)  # Unlike torch.accelerator, this makes the context current on device 0 too.
+        # Unlike torch.accelerator.set_device_index(), this call makes the CUDA context current even for device 0.
+        self._cuda.set_device(self._device)
 
     def record_event(self) -> DeviceEvent:
         # Avoid torch.Event: waiting for one spins on a core, and freeing one opens a context on the freeing thread's device.
@@ -144,7 +149,8 @@ class CudaDevice(TorchDevice):
                 self._copy_batch(*descriptors[-1])
 
         if self.can_gather and _should_gather(copy):
-            # If the gather runs out of device memory, the whole copy is repeated without it, which is harmless.
+            # If the gather buffer does not fit in device memory, fall back to plain DMA below. Copying some pages twice is
+            # harmless.
             with suppress(torch.OutOfMemoryError):
                 copy_gathered(copy, self._device, copy_extents, to_host=to_host)
                 return
@@ -157,7 +163,8 @@ class CudaDevice(TorchDevice):
         self._call_runtime("cudaHostUnregister", memory.ctypes.data)
 
     def allocate(self, like: DevicePages, nbytes: int) -> DevicePages:
-        # How memory was created decides how it can be shared. Between GB200 trays, NVLink needs a fabric handle.
+        # Allocate with the same CUDA handle types as `like`, because they decide how memory can be shared with peers. For
+        # example, NVLink between GB200 trays needs a fabric handle.
         self.bind_thread()
         handle_types = find_handle_types(like)
         return super().allocate(like, nbytes) if handle_types is None else allocate_virtual(like.device, nbytes, handle_types)
@@ -165,8 +172,8 @@ class CudaDevice(TorchDevice):
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
         self.bind_thread()
         driver = load_driver()
-        # Without SYNC_MEMOPS, a synchronous cudaMemcpy may return before a NIC can see its bytes. Virtual memory does not have
-        # the attribute, which is harmless because hand-offs wait for events.
+        # Without SYNC_MEMOPS, a synchronous cudaMemcpy may return before a NIC can see its bytes. Memory from CUDA's virtual
+        # memory API does not support the attribute, which is harmless because hand-offs wait for events.
         (status,) = driver.cuPointerSetAttribute(
             1, driver.CUpointer_attribute.CU_POINTER_ATTRIBUTE_SYNC_MEMOPS, memory.data_ptr()
         )
@@ -218,7 +225,7 @@ ADAPTERS: dict[str, type[TorchDevice]] = {"cuda": CudaDevice}
 
 
 def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
-    """Export the host-sized pages that cover a range of device memory as a dma-buf. The device's context must be current.
+    """Export a range of device memory, rounded to the host's page size, as a dma-buf. The device's context must be current.
 
     Returns:
         The descriptor, which the caller must close, and the offset of ``address`` in the dma-buf.
@@ -234,10 +241,10 @@ def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
 
 
 class _Bands(NamedTuple):
-    """How a block divides into equal parts (bands) that are each contiguous in host memory. A block-major pool has one band.
+    """The gather indices for a KV block's *bands*: equally sized parts of the block that are each contiguous in host memory.
 
-    Row ``r`` of band ``i`` of block ``b`` is row ``rows[0, i, 0, r] + b * rows[1, i, 0, r]`` of the tensor that spans the whole
-    cache.
+    If the host pool keeps each block contiguous, there is one band. The gather kernel views the whole device cache as one 2-D
+    tensor, in which row ``r`` of band ``i`` of block ``b`` has the index ``rows[0, i, 0, r] + b * rows[1, i, 0, r]``.
     """
 
     rows: Indices
@@ -255,7 +262,10 @@ def _should_gather(copy: PageCopy) -> bool:
 
 @lru_cache(256)
 def _is_reordered(geometry: Geometry) -> bool:
-    """Return whether both the device and the host have adjacent byte ranges that cannot be merged, as their orders differ."""
+    """Return whether a block's byte ranges are adjacent on both the device and the host, but in different orders.
+
+    Plain DMA cannot merge such ranges, and needs a descriptor for each.
+    """
     device, _, host, _, sizes = geometry.spans
     return bool(np.isin(device + sizes, device).any() and np.isin(host + sizes, host).any())
 
@@ -267,11 +277,12 @@ def copy_gathered(
 
     One kernel gathers or scatters the pages of all layers, whether or not they share an allocation. It indexes a tensor that
     spans the addresses from the first page to the last, and touches only the rows that it is given. ``copy_extents`` is the
-    device's batched copy, if it has one. Other copies are split at the host's multiples of ``chunk_bytes``.
+    device's batched copy, if it has one. Without it, torch does the copies. They are then split at host addresses that are
+    multiples of ``chunk_bytes``, because each such chunk is pinned separately.
     """
     start, num_rows, row_bytes, all_bands = _plan_gather(copy.measure())
     word = _WORD_TYPES[gcd(start, row_bytes, 8)]
-    # This storage does not own its memory. torch has no public constructor for one.
+    # Wrap the cache's address range in a storage that does not own its memory. torch has no public constructor for that.
     storage = torch._C._construct_storage_from_data_pointer(start, device, num_rows * row_bytes)
     memory = torch.empty(0, dtype=word, device=device).set_(storage).view(num_rows, -1)
     blocks = torch.tensor(copy.blocks, dtype=torch.int64).to(device)[:, None]
@@ -295,7 +306,10 @@ def copy_gathered(
 def _copy_buffer(
     buffer: torch.Tensor, bands: _Bands, slots: Indices, copy_extents: _CopyExtents | None, to_host: bool, chunk_bytes: int
 ) -> None:
-    """Queue the copies between the device's gather buffer, of shape ``[bands, blocks, bytes]``, and the host's slots."""
+    """Queue the copies between the device's gather ``buffer`` and the host staging ``slots``.
+
+    ``buffer`` is ``[bands, blocks, bytes]``, where a band is a part of a block that is contiguous in host memory.
+    """
     num_bands, num_blocks, nbytes = buffer.shape
     if copy_extents is not None:
         addresses = buffer.data_ptr() + np.arange(num_bands) * buffer.stride(0)
@@ -315,7 +329,7 @@ def _copy_buffer(
                 target.copy_(source, non_blocking=is_contiguous)
 
 
-@lru_cache(256)  # The cache is large because a client that sends layer by layer needs a plan for each layer.
+@lru_cache(256)  # Many gather plans are cached, because a client that sends KV layer by layer needs one for each layer.
 def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
     """Return the address, row count and row size of a tensor that spans the cache, and the rows to gather from it."""
     device, strides, host, host_strides, sizes = geometry.spans

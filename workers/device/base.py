@@ -27,7 +27,10 @@ class DeviceEvent(Protocol):
 
 
 class Device(ABC):
-    """One device. Its methods and events raise RuntimeError on failure. None of them may wait for the whole device."""
+    """The interface for copying KV to and from one device, such as a GPU.
+
+    Its methods and events raise RuntimeError on failure. None of them may synchronize the whole device.
+    """
 
     pin_chunk_bytes = 0
     """If set, memory is pinned in aligned chunks of this size, and the device must split its copies at their boundaries."""
@@ -43,13 +46,14 @@ class Device(ABC):
 
     @abstractmethod
     def record_event(self) -> DeviceEvent:
-        """Return an event behind the work that the calling thread has queued on its current stream."""
+        """Record and return an event that completes after the work queued so far on the calling thread's current stream."""
 
     @abstractmethod
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         """Queue a validated, non-empty copy on a side stream and return the event of its end.
 
-        Each direction is called from one thread. If this raises, no part of the copy may still be running.
+        One thread makes all device-to-host calls, and one makes all host-to-device calls. If this raises, no part of the copy may
+        still be running.
         """
 
     @abstractmethod

@@ -1,6 +1,7 @@
-"""Describes a KV cache of any engine as one virtual pool, so that a transfer to or from it can be planned like any other.
+"""Maps the scattered allocations of any engine's KV cache to one linear address space, the *virtual pool*.
 
-The pool has one block more than the cache. This *spare block* is allocated separately and holds the test pattern.
+RDMA and NIXL transfers of the cache can then be planned like those of a contiguous host pool. The virtual pool has one block more
+than the cache. This *spare block* is allocated separately, and holds known bytes that peers read to test a transfer path.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ __all__ = ["CacheMap", "Pieces", "find_addresses", "join_allocations", "map_cach
 
 
 class Pieces(NamedTuple):
-    """The byte ranges that make up the virtual pool, in order. Each lies at ``starts`` in one of the ``allocations``.
+    """The byte ranges that, joined in order, present a KV cache's scattered memory as one linear pool.
 
-    Every range of the cache is followed by its part of the spare block, so no extent of a transfer crosses two pieces.
+    Range ``i`` has ``sizes[i]`` bytes. It lies at ``offsets[i]`` in the pool, and at ``starts[i]`` in allocation number
+    ``allocations[i]``. Every range of the cache is followed by a range of an extra block that holds test data. Two ranges of the
+    cache are thus never adjacent in the pool, so no contiguous copy spans both.
     """
 
     offsets: Indices
@@ -35,12 +38,13 @@ class Pieces(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CacheMap:
-    """Maps the page arrays ``pages`` of a KV cache to one virtual pool.
+    """Maps the arrays ``pages`` of a KV cache to one linear address space (a virtual pool), for RDMA and NIXL transfers.
 
     Attributes:
-        layout: The layout of the pool, in the cache's real order.
-        allocations: A flat uint8 array for each allocation of the device. The last is the spare block.
-        addresses: The address of each piece.
+        layout: The layout of the pool, with the axis order that the cache has in memory.
+        allocations: A flat uint8 array for each allocation of the device. The last is an extra block with known bytes, which
+            peers read to test a transfer path.
+        addresses: The address of each contiguous byte range in ``pieces``.
     """
 
     layout: Layout
@@ -55,7 +59,7 @@ class CacheMap:
 
 
 class _Band(NamedTuple):
-    """Page arrays that are interleaved block by block. ``pages`` is the first of them."""
+    """A contiguous memory range in which one or more KV arrays are interleaved block by block. ``pages`` is the first array."""
 
     offset: int
     address: int
@@ -64,7 +68,9 @@ class _Band(NamedTuple):
 
 
 def map_cache(device: Device, pages: Sequence[DevicePages], layout: Layout) -> CacheMap:
-    """Map one array per layer, or per layer and tensor. ``layout`` supplies their shape, and the order within a page.
+    """Map a KV cache's arrays to one linear address space, so that RDMA and NIXL transfers can address them by offset.
+
+    ``pages`` has one array per layer, or separate K and V arrays. ``layout`` gives their shape and the axis order within a page.
 
     Raises:
         ValueError: The arrays overlap, or have gaps between their pages.
@@ -106,7 +112,7 @@ def find_addresses(piece_offsets: Indices, piece_addresses: Indices, offsets: In
 
 
 def join_allocations(caches: Iterable[CacheMap]) -> list[DevicePages]:
-    """Return the allocations of all ``caches``. Those that overlap, because their arrays alternate in memory, become one."""
+    """Return the memory ranges of all ``caches``, merging any that overlap because the caches' arrays are interleaved."""
     joined: list[DevicePages] = []
     start = 0
     end = 0
@@ -159,7 +165,7 @@ def _identify_allocation(pages: DevicePages) -> int:
 
 
 def _view_allocation(bands: Sequence[_Band], num_blocks: int) -> DevicePages:
-    """Return the part of an allocation from its first page to its last."""
+    """Return a flat byte view of one memory allocation, from the first KV page in it to the end of the last."""
     first = min(bands, key=lambda band: band.address)
     nbytes = max(band.address + num_blocks * band.stride for band in bands) - first.address
     return _view_bytes(first.pages, first.address, nbytes)

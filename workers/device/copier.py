@@ -34,7 +34,7 @@ class Copier:
         self._threads = {True: ThreadPoolExecutor(1, "kvferry-download"), False: ThreadPoolExecutor(1, "kvferry-upload")}
         self._copying = {True: threading.Lock(), False: threading.Lock()}
         self._ranges_lock = threading.Lock()
-        self._pinned: dict[int, PinnedRange] = {}  # The keys are the ranges' start addresses.
+        self._pinned: dict[int, PinnedRange] = {}  # The pinned ranges of host memory, by start address.
         # Host memory ranges that are no longer used, but whose unpinning may not have finished.
         self._released: list[PinnedRange] = []
 
@@ -48,7 +48,8 @@ class Copier:
 
     def wait(self, event: DeviceEvent) -> Future[None]:
         """Return a future that is done when ``event`` has completed."""
-        with suppress(RuntimeError):  # The empty download below reports a device error through its future.
+        # A device error can be ignored here, because the empty copy below reports it through its future.
+        with suppress(RuntimeError):
             self.device.bind_thread()
             if event.query():
                 (future := Future[None]()).set_result(None)

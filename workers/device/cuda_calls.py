@@ -34,7 +34,10 @@ class _Memcpy2D(ctypes.Structure):
 
 
 def relax_capture_mode() -> None:
-    """Let this thread register memory while the engine captures a graph. By default, that would fail both."""
+    """Relax this thread's CUDA stream capture mode, so that it can pin memory while the engine captures a CUDA graph.
+
+    In the default mode, both the pinning and the capture would fail.
+    """
     name = "hipThreadExchangeStreamCaptureMode" if torch.version.hip else "cuThreadExchangeStreamCaptureMode"
     _call(name, ctypes.byref(c_int(_RELAXED_CAPTURE_MODE)))
 
@@ -54,7 +57,7 @@ def _call(name: str, *arguments: object) -> None:
 
 @cache
 def _find_function(name: str) -> Any:
-    try:  # A lookup in torch's extension includes the HIP runtime that it has loaded.
+    try:  # On ROCm, search torch's extension module, because that also searches the HIP runtime that torch has loaded.
         return getattr(ctypes.CDLL(torch._C.__file__ if torch.version.hip else "libcuda.so.1"), name)
     except (AttributeError, OSError) as error:
         raise RuntimeError(f"cannot find {name}: {error}") from error

@@ -30,7 +30,10 @@ def call_driver(name: str, *arguments: object) -> list[Any]:
 
 
 def find_handle_types(memory: torch.Tensor) -> int | None:
-    """Return the mask of handle types that virtual memory can be shared through, or None for other memory or other drivers."""
+    """Return the bit mask of CUDA handle types, such as file descriptor or fabric, through which ``memory`` can be shared.
+
+    Returns None if it was not allocated with CUDA's virtual memory API, or if the CUDA driver is not available.
+    """
     try:
         (handle,) = call_driver("cuMemRetainAllocationHandle", memory.data_ptr())
     except RuntimeError:
@@ -72,7 +75,10 @@ def allocate_virtual(device: torch.device, nbytes: int, handle_types: int) -> to
 
 
 def _view_handle_types(properties: Any) -> ctypes.c_int:
-    """Return ``requestedHandleTypes``, the second field of CUmemAllocationProp. cuda-bindings rejects several bits in it."""
+    """Return a ctypes view of ``requestedHandleTypes``, the second field of a CUmemAllocationProp.
+
+    The field is a bit mask, but the accessor in cuda-bindings rejects values with more than one bit set.
+    """
     return ctypes.c_int.from_address(properties.getPtr() + ctypes.sizeof(ctypes.c_int))
 
 

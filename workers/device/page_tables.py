@@ -10,17 +10,20 @@ import math
 from dataclasses import dataclass
 
 _HOST_BYTES_PER_TABLE_BYTE = 4096 // 8
-# Half of what vLLM keeps free for allocations outside torch, such as NCCL's buffers. It is enough to pin 128 GiB.
+# The device memory that GPU page tables may always use, which is enough to pin 128 GiB of host memory. It is half of what vLLM
+# keeps free for allocations outside torch, such as NCCL's buffers.
 _BASE_BYTES = 256 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class PageTableBudget:
-    """The device memory of an engine, in bytes. All are 0 if it does not report them.
+    """Derives how much host memory can be pinned from the device memory that an engine leaves free for GPU page tables.
+
+    All fields are in bytes, and are 0 if the engine does not report them.
 
     Attributes:
-        usable: What was free when it started, less its safety margin.
-        requested: What --gpu-memory-utilization lets it take.
+        usable: The device memory that was free when the engine started, less the engine's safety margin.
+        requested: The device memory that --gpu-memory-utilization lets the engine take.
     """
 
     total: int = 0

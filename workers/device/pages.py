@@ -32,7 +32,8 @@ __all__ = [
     "view_slots",
 ]
 
-_MIN_ROWS = 8  # With fewer rows, a batched copy is cheaper than a separate two-dimensional copy.
+# The min number of evenly spaced ranges that get a cuMemcpy2D call of their own. Fewer are cheaper as part of a batched copy.
+_MIN_ROWS = 8
 
 Bytes = npt.NDArray[np.uint8]
 Indices = npt.NDArray[np.int64]
@@ -69,9 +70,10 @@ def view_host_memory(address: int, shape: tuple[int, ...], strides: tuple[int, .
 
 
 class Spans(NamedTuple):
-    """The parts of a block that are contiguous on both the device and the host.
+    """The byte ranges of a KV block that are contiguous on both the device and the host, with one array element per range.
 
-    The fields have their addresses in block and slot 0, their strides and their sizes.
+    ``device`` and ``host`` are the addresses in device block 0 and host slot 0. The strides are the bytes from one block or slot
+    to the next.
     """
 
     device: Indices
@@ -104,9 +106,10 @@ class Rows(NamedTuple):
 def find_rows(
     device: Indices, host: Indices, sizes: Indices, strides: Indices, chunk_bytes: int
 ) -> tuple[list[Rows], npt.NDArray[np.bool_]]:
-    """Return the runs of extents that form two-dimensional copies, and a mask of the other extents.
+    """Find runs of evenly spaced byte ranges that one 2-D copy can move. Return them, and a mask of the remaining ranges.
 
-    A run has one of ``strides`` on the host. It stays within one chunk of host memory, as each extent must.
+    On the host, a run's spacing must be one of ``strides``, and the run must stay within one separately pinned chunk of
+    ``chunk_bytes``. Each input range must already lie within one chunk.
     """
     steps = np.diff(host)
     continues = (np.diff(device) == sizes[:-1]) & (np.diff(sizes) == 0) & (np.diff(host // chunk_bytes) == 0)
@@ -133,7 +136,7 @@ class PageCopy:
     """Pairs the page ``device[i][blocks[j]]`` with ``host[i][slots[j]]``, for every ``i`` and ``j``.
 
     The arrays of one side need not share an allocation, a page size or a number of rows. Pass the same array objects to every
-    copy, so that they are measured only once.
+    copy, because their addresses and strides are cached by object identity.
     """
 
     device: Sequence[DevicePages]
@@ -152,7 +155,10 @@ class PageCopy:
                     raise ValueError(f"a {name} is out of range")
 
     def measure(self) -> Geometry:
-        """Return the geometry of the arrays, which is cached while they exist. Raises ValueError if their pages differ."""
+        """Return the addresses, strides and lengths of the copy's arrays. The result is cached for as long as they exist.
+
+        Raises ValueError if a device array and its host array differ in page size.
+        """
         arrays = (*self.device, *self.host)
         key = tuple(map(id, arrays))
         if (entry := _geometries.get(key)) is None:
@@ -186,7 +192,8 @@ def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:
         described.append((*locate_array(pair[0])[:2], *locate_array(pair[1])[:2], pair[1].shape[1]))
     # Intel XPU addresses exceed the range of int64, so they are wrapped around.
     table = (np.array(described, object) % (1 << 64)).astype(np.uint64).view(np.int64)
-    # An array continues the previous one if it has the same strides and starts where that one's page ends, on both sides.
+    # Merge an array's page with the previous array's into one byte range if, on both the device and the host, it has the same
+    # stride and starts where the previous page ends.
     firsts = np.flatnonzero(np.append(True, (np.diff(table[:, :4], axis=0) != table[:-1, 4:] * (1, 0, 1, 0)).any(axis=1)))
     spans = Spans._make([*table[firsts, :4].T, np.add.reduceat(table[:, 4], firsts)])
     return Geometry(spans, min(map(len, device)), min(map(len, host)))
@@ -200,8 +207,8 @@ def locate_array(pages: DevicePages) -> tuple[int, ...]:
 def choose_pool_layout(layout: Layout, num_slots: int, *, is_exported: bool = False) -> Layout:
     """Return the layout that a rank announces for its staging pool. It is block-major unless its layers differ in size.
 
-    A run of slots is then one extent, both for the device copy and for the network. Peers need not agree on the order, because
-    the sidecars plan each transfer from both layouts.
+    In block-major order, consecutive slots form one contiguous byte range, both for the device copy and for the network. Peers
+    need not agree on the order, because the sidecars plan each transfer from both layouts.
 
     Args:
         layout: The layout of the KV cache.

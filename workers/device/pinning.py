@@ -30,13 +30,13 @@ _MAX_FAILURES = 8  # Pinning stops only after this many failed chunks, because a
 
 
 def split_at_chunks(address: int, nbytes: int, chunk_bytes: int) -> list[slice]:
-    """Return the parts of a range of host memory that lie in different chunks, relative to its start."""
+    """Split a host memory range at addresses that are multiples of ``chunk_bytes``. Return slices relative to its start."""
     edges = range(chunk_bytes - address % chunk_bytes, nbytes, chunk_bytes) if chunk_bytes else ()
     return [slice(*each) for each in pairwise((0, *edges, nbytes))]
 
 
 def split_extents(device: Indices, host: Indices, sizes: Indices, chunk_bytes: int) -> tuple[Indices, Indices, Indices]:
-    """Return the same copy as extents that each lie in one chunk of host memory."""
+    """Split a copy's byte ranges so that none crosses a boundary between separately pinned chunks of host memory."""
     first_chunks = host // chunk_bytes
     counts = (host + sizes - 1) // chunk_bytes - first_chunks + 1
     if counts.max() == 1:
@@ -53,7 +53,8 @@ class PinnedRange:
 
     Args:
         pause_copies: Returns a context in which no copy runs.
-        previous: Ranges that are being released. They may have the same addresses, or use up the limit of pinned memory.
+        previous: Ranges that are still being unpinned. Pinning waits for them, because they may have the same addresses, or use
+            up the limit of pinned memory.
     """
 
     def __init__(
@@ -141,6 +142,6 @@ def _start_thread(target: Callable[..., None], *arguments: object) -> threading.
     thread = threading.Thread(target=target, args=arguments, name="kvferry-pin", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # No thread could be started, because the process is at its thread limit or is exiting.
+    except RuntimeError:  # The process is at its thread limit or is exiting, so do the work on the calling thread.
         thread.run()
     return thread

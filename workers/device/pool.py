@@ -12,7 +12,10 @@ __all__ = ["StagingPool"]
 
 
 class StagingPool:
-    """The slots of one staging pool. Event loop only. ``slots.py`` has the rules that callers must follow."""
+    """Lets asyncio tasks lease the slots of a host staging pool, each of which holds one KV block. It is not thread-safe.
+
+    Callers must follow the rules in ``slots.py`` to avoid deadlock.
+    """
 
     def __init__(self, num_slots: int) -> None:
         self._table = SlotTable(num_slots)
@@ -37,7 +40,10 @@ class StagingPool:
             self.release(lease)
 
     def lease_spare(self, num_slots: int) -> Lease | None:
-        """Return a prefetch lease to pass to :meth:`release`, or None if the pool has no slots to spare."""
+        """Lease slots for copying KV to the host before a peer requests it, or return None if the pool has none to spare.
+
+        Pass the lease to :meth:`release` afterwards.
+        """
         lease = self._table.request(Purpose.PREFETCH, num_slots)
         return lease if lease.slots else None
 

@@ -3,11 +3,12 @@
 A receiver holds slots while it waits for a sender, which may need slots in another pool. Three rules keep such waits acyclic:
 
 - A lease is granted whole. One that has to wait covers at most a quarter of the pool, so longer prompts move in segments.
-- Receives and prefetches together leave a quarter to sends, and prefetches leave another quarter to receives. A rank that
-  only prefills needs no such reserve. If it has to receive after all, it refuses to until it has regained the reserve.
-- Callers take a send lease only when its destination is granted and its kernels are queued, so it ends without another lease.
-  They take a receive lease only for blocks that every sender has promised, which means that it can supply them without
-  another prefill step, and end it without waiting for other ranks or segments.
+- A prefetch copies KV to slots before a peer requests it. Receives and prefetches together leave a quarter to sends, and
+  prefetches leave another quarter to receives. A rank that only prefills keeps no quarter for receives. If it is asked to receive
+  after all, it refuses until prefetches have freed that quarter.
+- Callers take a send lease only when the receiver has room and the kernels that compute the KV are queued, so the send ends
+  without another lease. They take a receive lease only for blocks that every sender can supply without another prefill step, and
+  end it without waiting for other ranks or segments.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class Purpose(Enum):
     SEND = auto()
     RECEIVE = auto()
     PREFETCH = auto()
-    """Blocks downloaded before a peer requests them. These leases may last indefinitely."""
+    """The slots hold blocks that were copied to the host before a peer requested them. Such a lease may last indefinitely."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,7 +38,9 @@ class Lease:
 
 
 class SlotTable:
-    """Leases staging slots in arrival order, except that a send may overtake leases that are waiting for their quota.
+    """Leases the slots of a host staging pool in arrival order.
+
+    Receives and prefetches may use only part of the pool. A send overtakes those that wait because they have reached that limit.
 
     Attributes:
         expects_receives: Whether slots are kept free for receives. If this is cleared, call :meth:`reserve_for_receives` before
@@ -72,11 +75,10 @@ class SlotTable:
         return 0 if self._waiting else min(quota, len(self._free))
 
     def request(self, purpose: Purpose, num_slots: int) -> Lease:
-        """Return a lease that is granted now or by a later :meth:`release`. A prefetch is granted now or never.
+        """Return a lease that gets its slots now or in a later :meth:`release`. A PREFETCH lease gets them now or not at all.
 
         Raises:
-            ValueError: ``num_slots`` is not between 1 and ``max_lease``, which a receive may exceed up to
-                :meth:`count_receivable`.
+            ValueError: ``num_slots`` is not between 1 and ``max_lease``. A receive may be larger if it can be granted at once.
         """
         if not 0 < num_slots <= max(self.max_lease, self.count_receivable() if purpose is Purpose.RECEIVE else 0):
             raise ValueError(f"a lease must have 1 to {self.max_lease} slots, got {num_slots}")
