@@ -1,6 +1,7 @@
 """The worker's client for its sidecar: attaches, maps the pool, allocates blocks and starts hand-offs.
 
-The worker attaches again whenever the connection is lost. A restarted sidecar has a new pool, so all earlier holds are gone.
+The worker attaches again whenever the connection is lost. A restarted sidecar has a new pool, so the worker loses all blocks that
+it held.
 """
 
 from __future__ import annotations
@@ -56,23 +57,26 @@ R = TypeVar("R")
 
 # Timeout for block requests. It exceeds the channel's keepalive timeout, which normally detects a stalled sidecar first.
 _CALL_SECONDS = 8.0
-# How long an engine step waits for an allocation. This covers the p99 latency for 2,048 blocks; a slower one misses the step.
+# How long an engine step waits for the sidecar to allocate a request's blocks. This covers the p99 latency for 2,048 blocks. If
+# the allocation is slower, the request joins a later step.
 _STEP_WAIT_SECONDS = 0.025
 _RETRY_SECONDS = 0.2
-# Opening a pool includes allocating it. The caller decides how long to wait, and the keepalive detects a frozen sidecar.
+# The RPC that opens a pool has practically no timeout, because it also allocates the pool's memory. The caller decides how long
+# to wait, and the gRPC keepalive detects a frozen sidecar.
 _OPEN_SECONDS = 86400.0
 _MEMORY_RETRY_SECONDS = 2.0
-# How long to retry a pool that is still occupied. A restarted worker may connect before the sidecar notices that the old one is
-# gone.
+# How long to retry attaching to a pool that another worker is attached to. A restarted worker may connect before the sidecar
+# notices that its predecessor is gone.
 _STILL_TAKEN_SECONDS = 5.0
 _Locate = Callable[[Path], Awaitable[Path]]
 
 
 @dataclass(frozen=True, slots=True)
 class SidecarChannel:
-    """Calls the sidecar over the fast framed Unix socket where it supports the method, and otherwise over gRPC. Event loop only.
+    """Makes RPCs to the sidecar. Use it only on the event loop.
 
-    Calls raise the errors of :func:`rpc.call`, which name the sidecar as ``_peer``.
+    A call uses the *framed* socket, a Unix socket protocol that is faster than gRPC, if that supports the method, and otherwise
+    gRPC. Failed calls raise KvferryError, with ``_peer`` as the sidecar's name.
     """
 
     _grpc: grpc.aio.Channel
@@ -91,11 +95,14 @@ class SidecarChannel:
         return rpc.stream(self._grpc, method, request, None, self._peer)
 
     def keeps_order(self, method: rpc.Rpc[Any, Any]) -> bool:
-        """Return whether calls of ``method`` use the framed socket, whose calls start in order even if they are cancelled."""
+        """Return whether the sidecar starts calls of ``method`` in the order sent, even cancelled ones.
+
+        That holds on kvferry's own Unix socket protocol, but not on gRPC.
+        """
         return self._get_framed(method) is not None
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
-        """Make a call without waiting for its result. The method must be one that the framed socket carries."""
+        """Send an RPC to the sidecar without waiting for its result. Raises ValueError if ``method`` would have to use gRPC."""
         if (framed := self._get_framed(method)) is None:
             raise ValueError(f"{method.method} needs the framed socket")
         framed.post(method, request)
@@ -112,10 +119,11 @@ class SidecarChannel:
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """One session with the sidecar: its Attach response, mapped arena, doorbell and channel.
+    """One session with the sidecar: its Attach response, its mapped shared memory (``arena``) and the connections to it.
 
-    Make calls through ``calls``, which chooses between ``channel`` and ``framed``. Closing ``channel`` ends the session. Only one
-    thread at a time may ring the doorbell.
+    Make RPCs through ``calls``, which chooses between the gRPC ``channel`` and the faster Unix socket ``framed``. Closing
+    ``channel`` ends the session. ``doorbell`` is a shared-memory queue that tells the sidecar which KV pages are ready to send.
+    Only one thread at a time may write to it.
     """
 
     attached: Attached
@@ -125,7 +133,7 @@ class Attachment:
     _pushes: Iterator[int] = field(default_factory=lambda: count(1))
     framed: FramedChannel | None = None
     on_timeout: Callable[[], None] | None = None
-    """Called before :meth:`ask` ends the session, after which the sidecar reuses the held blocks."""
+    """Called when an RPC times out, just before the session is closed and the sidecar may reuse the worker's blocks."""
     calls: SidecarChannel = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -136,19 +144,25 @@ class Attachment:
         return f"sidecar {self.attached.address}"
 
     async def await_grant(self, grant: GrantId, epoch: Epoch, timeout: float) -> tuple[BlockId, ...]:
-        """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails."""
+        """Wait until a peer has written the blocks that ``grant`` reserved for it, and take ownership of them.
+
+        Returns their IDs, or raises the transfer's error.
+        """
         return await self.calls.call(api.AWAIT_GRANT, AwaitGrant(grant, epoch), timeout)
 
     def new_push(self) -> int:
-        """Return a new push ID, which identifies a hand-off in doorbell records."""
+        """Return a new ID for an outgoing hand-off, which the worker uses when it tells the sidecar that pages are ready."""
         return next(self._pushes)
 
     async def push(self, opening: PushOpen, timeout: float) -> HandoffReport:
-        """Send pages as the doorbell reports them. Cancellation aborts the hand-off."""
+        """Have the sidecar send KV pages to a peer as the worker reports them ready. Cancellation aborts the hand-off."""
         return await self.calls.call(api.PUSH, opening, timeout)
 
     def receive(self, wanted: Receive) -> AsyncGenerator[Ticket, None]:
-        """Open a grant and yield its ticket. The stream ends when the grant does, and closing it revokes the grant."""
+        """Allow a peer to write the blocks in ``wanted``, and yield the ticket that the peer needs to do so.
+
+        The stream ends when that permission does, and closing the stream revokes it.
+        """
         return self.calls.stream(api.RECEIVE, wanted)
 
     async def release(self, owner: OwnerId) -> None:
@@ -181,7 +195,10 @@ class DaemonBlocks:
     def acquire(
         self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int, *, skip_peer_fetch: bool = False
     ) -> Future[Acquired]:
-        """Start an allocation and wait briefly for it. The future resolves later if blocks must be restored first."""
+        """Ask the sidecar to allocate a request's blocks, wait briefly, and return the future of the result.
+
+        The future may still be pending if the sidecar must first fetch cached blocks from a slower tier.
+        """
         with tracing.resume(owner):
             request = Acquire(owner, tuple(keys), blocks, namespace, skip_peer_fetch=skip_peer_fetch)
             future = self._submit(self._attachment.ask(api.ACQUIRE, request))
@@ -206,7 +223,10 @@ class DaemonBlocks:
 
 
 def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple[Arena, Doorbell]:
-    """Map a session's arena and doorbell, blocking for up to ``timeout`` seconds. Raises the errors of ``attach_arena``."""
+    """Map the sidecar's shared KV memory (the arena) and its queue for page notifications (the doorbell).
+
+    Blocks for up to ``timeout`` seconds. Raises KvferryError if either cannot be obtained or mapped.
+    """
     memory = attach_arena(socket_dir / "memory.sock", attached.arena_bytes, attached.attachment, timeout)
     if attached.membership:
         arena_locks.claim(memory.arena.fd, attached.membership)
@@ -225,21 +245,25 @@ def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple
 
 
 async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: object) -> R:
-    """Call OpenRank or OpenPool on the sidecar at ``socket_dir``, as the ``locate`` step of :func:`keep_attached`."""
+    """Make one RPC, usually OpenRank or OpenPool, to the sidecar at ``socket_dir``, without being attached to it."""
     if socket_dir == DEFAULT_SOCKET_DIR:
         _require_own(socket_dir)
     async with rpc.connect(f"unix:{socket_dir / 'control.sock'}") as channel:
         try:
             return await rpc.call(channel, method, request, _OPEN_SECONDS, f"sidecar at {socket_dir}")
         except CancelledByCallerError as error:
-            # The sidecar cancelled the call, since a local cancellation raises CancelledError.
+            # This error means that the sidecar cancelled the call. A local cancellation raises asyncio.CancelledError instead.
             raise PeerUnavailableError(error.what, where=error.where, why="the sidecar is stopping") from error
 
 
 class Session(ABC):
-    """Attaches in the background, and again whenever the sidecar returns. Subclasses decide when its memory may be used."""
+    """Keeps a worker attached to its sidecar in the background, and attaches again after the connection is lost.
 
-    _wants_framed = False  # Subclasses set this to use the framed socket for a store pool too.
+    Subclasses start and stop using the sidecar's shared memory in :meth:`on_attached` and :meth:`on_lost`.
+    """
+
+    # Whether RPCs to a store pool use kvferry's faster Unix socket protocol instead of gRPC. Hand-off pools always prefer it.
+    _wants_framed = False
 
     def __init__(self) -> None:
         self._attaching: asyncio.Task[None] | None = None
@@ -247,7 +271,7 @@ class Session(ABC):
         self._started = asyncio.Event()  # The event is set when the sidecar first accepts or refuses the attachment.
 
     def attach(self, socket_dir: Path, worker: WorkerInfo, locate: _Locate | None = None) -> asyncio.Task[None]:
-        """Return the task that runs :meth:`stay_attached`, after starting it if there is none."""
+        """Start the background task that keeps ``worker`` attached to the sidecar, unless it is running, and return the task."""
         if self._attaching is None or self._attaching.done():
             self._socket_dir = socket_dir
             started = self._started = asyncio.Event()
@@ -256,7 +280,10 @@ class Session(ABC):
         return self._attaching
 
     async def stay_attached(self, socket_dir: Path, worker: WorkerInfo, locate: _Locate | None = None) -> None:
-        """Stay attached until cancelled or refused. The arguments are those of :func:`keep_attached`."""
+        """Keep ``worker`` attached to the sidecar at ``socket_dir``, until cancelled or permanently refused.
+
+        ``locate``, if given, is called before each attempt, and returns the socket directory of the pool to attach to.
+        """
 
         async def on_attached(attachment: Attachment) -> None:
             await self.on_attached(attachment)
@@ -277,7 +304,7 @@ class Session(ABC):
         return True
 
     async def detach(self) -> None:
-        """End the attachment, which releases its holds and aborts its transfers. This does not call :meth:`on_lost`."""
+        """Disconnect from the sidecar, which frees the worker's blocks and aborts its transfers. ``on_lost`` is not called."""
         if self._attaching is not None:
             self._attaching.cancel()
             await settle([self._attaching])
@@ -287,10 +314,13 @@ class Session(ABC):
 
     @abstractmethod
     async def on_lost(self, error: PeerUnavailableError, /) -> None:
-        """Stop using the attachment. The next one waits for this, because it may reuse the same blocks."""
+        """Stop accessing the sidecar's shared memory, because the connection was lost.
+
+        Reconnecting waits until this returns, because the next session may reuse the same blocks.
+        """
 
     def on_refused(self, error: KvferryError) -> None:
-        """Handle a permanent refusal. By default, it fails the task that :meth:`attach` returned."""
+        """Handle the sidecar's permanent refusal to attach this worker. By default, raise it from the background task."""
         raise error
 
 
@@ -319,7 +349,8 @@ async def keep_attached(
         attached: Called with each new session.
         detached: Called when a session has ended and its channel is closed. Reconnection waits until it returns.
         locate: Called with ``socket_dir`` before each attempt. Returns the directory of the pool to attach to.
-        wants_framed: Use the framed socket for a store pool too. A transfer pool always does, if the sidecar has one.
+        wants_framed: Make RPCs to a store pool over kvferry's faster Unix socket protocol instead of gRPC. RPCs to a hand-off
+            pool always use that protocol if the sidecar supports it.
 
     Raises:
         KvferryError: The sidecar rejected the worker permanently, for example because its pool is too small.
@@ -346,7 +377,8 @@ async def keep_attached(
                 log.warning("the restarted sidecar lacks memory, retrying: %s", error)
             reported = error.what
             await asyncio.sleep(_MEMORY_RETRY_SECONDS)
-        except (CancelledByCallerError, PeerUnavailableError) as error:  # A sidecar that stops cancels its calls.
+        except (CancelledByCallerError, PeerUnavailableError) as error:
+            # A sidecar that is stopping cancels its calls, so a cancelled call is retried like an unreachable sidecar.
             taken_since = None
             log.debug("the sidecar is unavailable: %s", error)
             if (denied := explain_denied(socket_dir)) and denied != reported:
@@ -360,7 +392,7 @@ async def keep_attached(
 
 
 async def _take_over(arena: Arena, peer: str) -> None:
-    """Wait until no earlier engine can write to the arena.
+    """Wait until no engine process that was attached earlier can still write to the sidecar's shared memory, ``arena``.
 
     An engine that lost its session while frozen may still write when it wakes.
     """
@@ -408,7 +440,7 @@ async def _attach_once(
         try:
             async for _ in responses:
                 pass
-        except KvferryError as error:  # Any error ends the session.
+        except KvferryError as error:  # Any error on the Attach stream means that the sidecar session is lost.
             why = error.why or str(error)
         lost = PeerUnavailableError(
             "the worker lost its sidecar", where=Where(stage=Stage.ATTACH, peer=str(first.address)), why=why, hint="Retry."

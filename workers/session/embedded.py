@@ -31,9 +31,13 @@ __all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "locate_scratc
 log = logging.getLogger(__name__)
 
 SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")
-"""Options that can hold a password or a namespace. The sidecar gets them as variables, because flags are visible in ps."""
+"""Options that can hold a password or a namespace.
 
-# The store is allocated on first use, and the transfer pool when a cache is registered.
+The sidecar gets them as environment variables, because flags are visible in ps.
+"""
+
+# The defaults for a client's own sidecar. It starts small: the store is allocated on first use, and the hand-off pool grows when
+# a cache is registered.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
 # The longest parent directory that leaves room for a pool's sockets within the length limit of a Unix socket path.
@@ -41,7 +45,7 @@ _MAX_PARENT_BYTES = 60
 _STOP_SECONDS = 10.0
 _MIN_PAUSE_SECONDS = 0.5
 _MAX_PAUSE_SECONDS = 30.0
-_HEALTHY_SECONDS = 60.0  # A sidecar that has run this long is restarted after the shortest pause.
+_HEALTHY_SECONDS = 60.0  # If a sidecar ran this long before it failed, the restart backoff is reset to its minimum.
 
 
 class SidecarProcess:
@@ -64,7 +68,7 @@ class SidecarProcess:
         hidden = {name: options[name] for name in SECRET_OPTIONS if name in options}
         self._flags = list(format_flags({name: value for name, value in options.items() if name not in hidden}))
         self._environment = {**environment, **{ENV_PREFIX + name.upper(): format_value(value) for name, value in hidden.items()}}
-        # With Prometheus' multiprocess variables, the sidecar's metrics would go to the engine's files, and from there to the
+        # Drop Prometheus' multiprocess variables, or the sidecar's metrics would go to the engine's files and appear in the
         # engine's /metrics.
         for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):
             self._environment.pop(name, None)
@@ -91,7 +95,10 @@ class SidecarProcess:
             time.sleep(0.01)
 
     def _end(self) -> Iterator[None]:
-        """Yield until the sidecar is gone. Callers poll, because no thread can start while the interpreter exits."""
+        """Terminate the sidecar, and yield repeatedly until it has exited, so that the caller can sleep between checks.
+
+        Waiting on a helper thread instead would fail at interpreter exit, when no thread can start.
+        """
         self._stopping.set()
         deadline = time.monotonic() + _STOP_SECONDS
         terminated = None
@@ -160,7 +167,7 @@ class SidecarProcess:
                     stdin=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
                     errors="replace",
-                    start_new_session=True,  # Ctrl-C must reach only the parent process.
+                    start_new_session=True,  # A separate session keeps the terminal's Ctrl-C from reaching the sidecar.
                 )
             finally:
                 os.close(theirs)
@@ -169,7 +176,7 @@ class SidecarProcess:
             if ready.read(1) and not self._ready.done():
                 self._ready.set_result(None)
         status = process.wait()
-        reader.join(_STOP_SECONDS)  # The sidecar's last log line says why it has exited.
+        reader.join(_STOP_SECONDS)  # Wait for the sidecar's last log line, which says why it has exited.
         return status
 
     def _forward(self, output: IO[str]) -> None:
@@ -180,7 +187,7 @@ class SidecarProcess:
 
 
 class EmbeddedSidecar(SidecarProcess):
-    """The private sidecar of a client that was given no address. It ignores the ``KVFERRY_*`` variables of options."""
+    """The private sidecar of a client that was given no address. ``KVFERRY_*`` environment variables do not set its options."""
 
     def __init__(self, options: Mapping[str, object]) -> None:
         given = normalize_options(options)

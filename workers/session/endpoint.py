@@ -1,4 +1,4 @@
-"""Carries one rank's ConnectorService calls through its sidecar."""
+"""Serves and makes one rank's engine-to-engine RPCs (the gRPC ConnectorService), which its sidecar relays."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ Q = TypeVar("Q")
 A = TypeVar("A")
 Services = Sequence[rpc.Handlers]
 
-_IDLE_SECONDS = 7200.0  # A peer's channel is closed after this time, which is longer than any grant.
+# A gRPC channel to a peer is closed after this long without use, which is longer than any hand-off may last.
+_IDLE_SECONDS = 7200.0
 
 
 class RankEndpoint:
-    """Serves ``services`` to the sidecar, and calls peers. Event loop only."""
+    """One rank's gRPC endpoint: serves the RPCs in ``services`` to its sidecar, and calls other engines. Event loop only."""
 
     def __init__(self, rank: OpenRank, services: Services) -> None:
         self._rank = rank
@@ -44,7 +45,7 @@ class RankEndpoint:
         return pools
 
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float, *, is_relayed: bool = True) -> A:
-        """Call the engine at HOST:PORT, through the sidecar of :meth:`register` or directly."""
+        """Call the engine at HOST:PORT. The call goes through this rank's sidecar unless ``is_relayed`` is false."""
         await self._peers.close_idle(())
         target = rpc.with_route(self._sidecar, address) if is_relayed else address
         return await rpc.call(self._peers.to(target), method, request, seconds, f"engine at {address}")

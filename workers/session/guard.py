@@ -21,14 +21,16 @@ from pathlib import Path
 __all__ = ["remove_after_exit", "tie"]
 
 _PR_SET_PDEATHSIG = 1
-_RANKS_SECONDS = 5.0  # The other ranks of a killed engine may take this long to exit.
+# How long to keep checking for dead sockets, because the other ranks of a killed engine may take this long to exit.
+_RANKS_SECONDS = 5.0
 _SCRIPT = (sys.executable, "-I", "-S", __file__)
 
 
 def tie(command: Sequence[str]) -> list[str]:
     """Return a command that execs ``command``, and gets SIGTERM when the thread that starts it exits.
 
-    ``--die-with-parent`` takes effect only after the imports, and cannot tell a subreaper from the parent that died meanwhile.
+    The sidecar's own ``--die-with-parent`` flag is not enough, because it takes effect only after Python's imports. If the parent
+    dies before that, the sidecar would mistake the subreaper that adopts it for its parent.
     """
     return [*_SCRIPT, "tie", str(os.getpid()), *command]
 
@@ -69,7 +71,8 @@ def _run_tied(parent: str, *command: str) -> None:
 
 
 def _remove(directory: str) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A service manager sends SIGTERM to all processes at once.
+    # Ignore SIGTERM, which a service manager sends to all processes at once, so that this one survives to clean up.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     if not os.fork() and not os.read(0, 1):
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -84,8 +87,9 @@ def _sweep(directory: str) -> None:
     # Leave a directory alone if other users can access it. No sidecar would use it, so its sockets belong to other programs.
     if root.stat().st_mode & 0o077:
         return
-    (root / "progress").unlink(missing_ok=True)  # The sidecar reports its start-up progress in this file.
-    # A restarted sidecar may create sockets of the same names, which refuse connections until it listens.
+    (root / "progress").unlink(missing_ok=True)  # Remove the file in which the dead sidecar reported its start-up progress.
+    # Record creation times, so that only the old sockets are removed. A restarted sidecar may create sockets of the same names,
+    # which look dead until it listens.
     sockets = {path: _read_creation_time(path) for pattern in ("*.sock", "*/*.sock") for path in root.glob(pattern)}
     while time.monotonic() < deadline:
         if not (left := [path for path, created in sockets.items() if created and created == _read_creation_time(path)]):

@@ -1,4 +1,4 @@
-"""Holds blocks of a pool that the sidecar allocates, while an engine copies to or from them."""
+"""Protects blocks of a sidecar's pool from eviction while an engine copies to or from them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ _RETRY_SECONDS = 0.02
 # The call timeout is longer than the 4 s that the sidecar may spend restoring blocks, and shorter than the channel's keepalive
 # timeout.
 _CALL_SECONDS = 6.0
-_PULL_SECONDS = 20.0  # This exceeds the sidecar's own timeout for reading blocks from a named peer.
+# The timeout for fetching blocks from a given peer. It exceeds the sidecar's own, so that the sidecar's expires first.
+_PULL_SECONDS = 20.0
 
 
 class Hold:
@@ -75,7 +76,10 @@ class Hold:
         key_salt: str = "",
         skip_objects: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Hold the longest available prefix for reading. The arguments are those of :class:`Lease`."""
+        """Protect the longest stored prefix of ``self.keys`` from eviction for a read, and return its block IDs.
+
+        The arguments are sent to the sidecar as the fields of the same names in a :class:`Lease` request.
+        """
         request = Lease(
             self._owner,
             self.keys,
@@ -103,14 +107,18 @@ class Hold:
         return reserved.cached_blocks
 
     async def reserve_part(self, part: int, num_parts: int, key_salt: str = "") -> int:
-        """Like :meth:`reserve`, for one of the ranks that write the blocks together. The last :meth:`commit` caches them."""
+        """Reserve one block per key, of which this rank writes slice number ``part`` and other ranks write the rest.
+
+        Returns the number of leading blocks that are already stored and must not be written. The others become readable when all
+        ``num_parts`` ranks have called :meth:`commit`.
+        """
         request = ReservePart(self._owner, self.keys, part, num_parts, self._namespace, key_salt)
         reserved = await self._ask_until_admitted(api.RESERVE_PART, request)
         self.blocks = reserved.blocks
         return reserved.cached_blocks
 
     async def seal(self, first: int = 0, end: int | None = None) -> None:
-        """Make a range of written blocks visible, all at once."""
+        """Make the written blocks from ``first`` to ``end`` visible to readers atomically, and keep them from eviction."""
         await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
 
     async def commit(self, first: int) -> None:
@@ -119,7 +127,7 @@ class Hold:
         self._may_hold = False
 
     async def release(self) -> None:
-        """Release the blocks now. Success proves that they were still held."""
+        """Give the blocks back to the sidecar and await its reply. Success proves that it had not reused them meanwhile."""
         await self._ask(api.RELEASE, self._owner)
         self._may_hold = False
 
@@ -131,7 +139,7 @@ class Hold:
         return await asyncio.shield(call)
 
     async def _ask_until_admitted(self, method: rpc.Rpc[Any, T], request: object, seconds: float = _CALL_SECONDS) -> T:
-        """Retry while other operations occupy the pool, the disk or the source."""
+        """Call the sidecar, and retry for as long as it reports that it has no free blocks, or that its disk or peer is busy."""
         while True:
             try:
                 return await self._ask(method, request, seconds)

@@ -23,9 +23,10 @@ _POLL_SECONDS = 0.5
 
 
 def derive_token(*identity: object) -> str:
-    """Return a name that is the same in all processes that descend from one server through ``multiprocessing``.
+    """Hash ``identity`` into a name on which all ``multiprocessing`` descendants of one server process agree.
 
-    They inherit its random authentication key, so replicas with equal settings get different names, which cannot be guessed.
+    The hash is keyed with the random ``authkey`` that they inherit. Two servers with equal settings therefore get different
+    names, and other users cannot guess them.
     """
     key = bytes(multiprocessing.current_process().authkey)
     return hashlib.blake2b(repr(identity).encode(), key=key[:64], digest_size=6).hexdigest()
@@ -53,8 +54,8 @@ class ManagedSidecar:
         self._sidecar: SidecarProcess | None = None
         if is_owner:
             completed = complete_options(options, socket_dir, engine, os.environ)
-            # A rank may be bound to the cores and memory of its GPU, but the sidecar serves all ranks. Under Ray and torchrun,
-            # the sidecar gets the launcher's CPUs instead of the API server's.
+            # Give the sidecar the CPU affinity of the API server, or of the launcher under Ray and torchrun. This rank may be
+            # bound to the cores and memory near its GPU, but the sidecar serves all ranks.
             cpus = _find_cpus(self._ancestors[-1] if self._ancestors else os.getppid())
             log.info("starting a sidecar in %s", socket_dir)
             self._sidecar = SidecarProcess(completed, os.environ, socket_dir if is_temporary else None, cpus)
@@ -92,7 +93,9 @@ def _list_ancestors() -> list[int]:
     for _ in getattr(multiprocessing.current_process(), "_identity", ()):
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0
-        except OSError:  # Running out of descriptors must not look like an ancestor's exit. A real exit shows in the next poll.
+        except OSError:
+            # Return "unknown", because running out of file descriptors must not look like an ancestor's exit. The caller's next
+            # poll sees a real exit.
             return []
         ancestors.append(pid)
     return ancestors

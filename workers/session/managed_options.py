@@ -1,4 +1,4 @@
-"""Derives from an engine the options of its sidecar that the operator left out."""
+"""Fills in the sidecar options that the operator left out, with defaults derived from the engine that starts the sidecar."""
 
 from __future__ import annotations
 
@@ -40,9 +40,10 @@ class EngineFacts:
 
     Attributes:
         host: The IP address at which other hosts reach this one.
-        role: Its role, unless the sidecar learns it when the engine attaches.
-        server: Its HTTP server, if it has one and knows where.
-        suffix: Tells this sidecar from the engine's others. It is empty for the one that announces the engine.
+        role: The engine's role, such as prefill or decode, or None if the sidecar learns it when the engine attaches.
+        server: The address of the engine's HTTP server, or None if there is none or it is unknown.
+        suffix: Appended to the sidecar's node name if the engine has several sidecars. It is empty for the one that announces the
+            engine to routers.
     """
 
     host: str
@@ -70,7 +71,8 @@ def complete_options(
     digest = hashlib.blake2b(bytes(socket_dir), digest_size=2).hexdigest()
     defaults["node"] = "-".join([socket.gethostname(), *([str(engine.server.port)] if engine.server else []), digest])
     if "pool_bytes" not in given and (config.store_bytes or not (config.disk_dir or config.object_url)):
-        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}  # The pool grows to the size that the ranks request.
+        # Start with a tiny hand-off pool, which the sidecar grows to the size that the ranks request.
+        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}
     if config.directory:
         url = _format_url(engine.server, engine.host) if engine.server else NO_ENGINE_URL
         defaults |= {"engine_url": url, "role": engine.role.value if engine.role else ""}
@@ -83,7 +85,10 @@ def complete_options(
 
 
 def _choose_addresses(config: DaemonConfig, host: str, *, has_listen: bool) -> dict[str, object]:
-    """Listen on free ports of ``host``. The data port follows ``listen``, and a wildcard is advertised as ``host``."""
+    """Return the sidecar's default listen and advertise addresses, which use free ports of ``host``.
+
+    The data plane listens on the same IP address as ``--listen``. If that is a wildcard, ``host`` is advertised to peers.
+    """
     host = "127.0.0.1" if host in _WILDCARDS else host
     control = _get_host(config.listen) if has_listen and not config.listen.startswith("unix:") else host
     addresses: dict[str, object] = {"listen": f"{_bracket(host)}:0", "data_listen": f"{_bracket(control)}:0"}
@@ -96,7 +101,7 @@ def _choose_addresses(config: DaemonConfig, host: str, *, has_listen: bool) -> d
 
 def _format_url(server: ApiServer, host: str) -> str:
     if server.host in _WILDCARDS and not server.has_tls:
-        return str(server.port)  # The sidecar adds the host that it advertises.
+        return str(server.port)  # A bare port suffices, because the sidecar completes the URL with its advertised host.
     host = host if server.host in _WILDCARDS else server.host
     return f"{'https' if server.has_tls else 'http'}://{_bracket(host)}:{server.port}"
 

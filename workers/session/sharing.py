@@ -1,9 +1,10 @@
 """Describes the store pool that the tensor-parallel ranks of one host and pipeline stage share. Pure (no I/O).
 
-Its blocks have the heads of all those ranks, once. If that is every rank, they are the blocks of an engine without tensor
-parallelism, under the same keys, so instances of different sizes share them.
+Each block of the pool holds the KV heads of all those ranks, without duplicates. If all TP ranks are on the host, the blocks and
+their keys equal those of an engine without tensor parallelism, so instances of different TP sizes can share them.
 
-Disks and objects keep the axis order of ``pool_layout``. In memory, the pool is ordered so that a device copies large extents.
+On disk and in the object store, blocks have the axis order of ``Share.pool_layout``. In memory, the axes are reordered so that
+each GPU copies large contiguous ranges.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ __all__ = ["Share"]
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The part of a pool's blocks that belongs to the rank with ``layout``, as one of ``num_ranks`` consecutive ranks."""
+    """One rank's slice of each block in a store pool that ``num_ranks`` consecutive TP ranks share. ``layout`` is the rank's."""
 
     layout: Layout
     num_ranks: int = 1
@@ -54,7 +55,7 @@ class Share:
 
     @property
     def is_writer(self) -> bool:
-        """Whether the rank is the first of those with the same KV heads, and so stores them unless the ranks split the write."""
+        """Whether this is the first of the ranks that hold the same KV heads. If only one of them stores the heads, it does."""
         return self.index % self.num_copies == 0
 
     @property
@@ -86,7 +87,10 @@ class Share:
         return self.pool_order[:1] == (Axis.HEAD,)
 
     def view_pages(self, arena: Any, pool_layout: Layout) -> list[Any]:
-        """Return this rank's heads of each layer's pages in the pool. If heads are outermost, each has its own arrays."""
+        """Return views ``[blocks, bytes]`` of this rank's KV heads in the shared store pool.
+
+        There is one view per layer, or one per head and layer if the head axis is the pool's outermost.
+        """
         num_parts = self.num_parts
         part = self.part
         if pool_layout.order[0] is Axis.HEAD:
@@ -102,12 +106,15 @@ class Share:
         ]
 
     def view_part(self, arena: Any, pool_layout: Layout) -> Any:
-        """Return the range of the arena that this rank accesses."""
+        """Return the byte range of the pool's shared memory (``arena``) that this rank accesses."""
         num_parts = self.num_parts if pool_layout.order[0] is Axis.HEAD else 1
         return arena[: pool_layout.pool_bytes].reshape(num_parts, -1)[self.part % num_parts]
 
     def match_pages(self, layers: list[Any], pool_layout: Layout) -> list[Any]:
-        """Return the rank's device arrays in the order of :meth:`view_pages`, split by head if the pool is ordered by head."""
+        """Return the rank's device KV arrays so that they pair one to one with its views of the shared store pool.
+
+        If the head axis is the pool's outermost, each layer's array is split into one array per head.
+        """
         if pool_layout.order[0] is not Axis.HEAD:
             return layers
         nbytes = self.layout.tensors * self.layout.page_bytes // self.layout.heads

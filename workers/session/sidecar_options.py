@@ -16,7 +16,10 @@ _RESERVED = ("ready_fd", "die_with_parent", "log_format")
 
 
 def parse_sidecar_setting(value: object) -> dict[str, object] | None:
-    """Return the options in a ``sidecar`` setting, or None if it is false. Raises ValueError, without quoting any value."""
+    """Parse an engine's ``sidecar`` setting, a boolean or a mapping, into options of ``kvferry daemon``. False gives None.
+
+    Raises ValueError, whose message never includes an option's value, because that may be a secret.
+    """
     if isinstance(value, bool):
         return {} if value else None
     if not isinstance(value, Mapping):
@@ -35,7 +38,7 @@ def parse_sidecar_setting(value: object) -> dict[str, object] | None:
 
 
 def normalize_options(options: Mapping[str, object]) -> dict[str, object]:
-    """Return the options that have a value by field name, whether they are spelled ``--store-bytes`` or ``store_bytes``."""
+    """Normalize option names such as ``--store-bytes`` to ``store_bytes``, and drop the options whose value is None."""
     return {name.lstrip("-").replace("-", "_"): value for name, value in options.items() if value is not None}
 
 

@@ -1,4 +1,4 @@
-"""Runs tasks that access shared memory, and must therefore have ended before their caller goes on."""
+"""Helpers for asyncio tasks that access shared memory, and whose callers must wait for them to end even when cancelled."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class Tasks:
         self._is_closed = False
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task that :meth:`close` cancels. Its KvferryError need not be retrieved. Event loop only."""
+        """Start a background task that :meth:`close` cancels. Call this only on the event loop.
+
+        If the task fails with a KvferryError and is never awaited, the error is dropped without a log message.
+        """
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
@@ -32,14 +35,14 @@ class Tasks:
         return task
 
     def submit(self, work: Coroutine[Any, Any, object]) -> None:
-        """Call :meth:`spawn` from any thread."""
+        """Start ``work`` as a background task on the group's event loop. Any thread may call this."""
         self.loop.call_soon_threadsafe(self.spawn, work)
 
     async def close(self) -> None:
         self._is_closed = True
         while self._tasks:
             await _cancel_all(list(self._tasks))
-            await asyncio.sleep(0)  # Let the done callbacks run.
+            await asyncio.sleep(0)  # Yield to the event loop, so that the ended tasks' callbacks remove them from _tasks.
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
