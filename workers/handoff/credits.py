@@ -1,10 +1,10 @@
 """Divides the KV that a decode rank loads into *credits*: batches of blocks that it has room to receive. Pure (no I/O).
 
-A credit costs both sidecars the same whatever its size. It therefore covers all promised blocks if their slots are free, and
-otherwise one segment.
+Each credit costs the prefill and decode sidecars a fixed overhead. A credit therefore covers all blocks that the prefill ranks
+can supply if enough staging slots are free, and otherwise a bounded number of blocks, called a segment.
 
-A staged rank gives credit only for blocks that every source has promised, so its slots never wait for a prefill that has not
-started. ``workers/device/slots.py`` explains why that rules out deadlock.
+A rank that stages KV in host memory requests only blocks that every prefill rank has reported it can supply. Its slots thus never
+wait for a prefill that has not started. ``workers/device/slots.py`` explains why that rules out deadlock.
 """
 
 from __future__ import annotations
@@ -23,19 +23,20 @@ from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 __all__ = ["MAX_CREDITS", "BlockCredits", "Credit", "Credits", "PartlyDirectCredits", "Sources", "choose_segment"]
 
 MAX_CREDITS = 3
-"""The most parts of a load that are in flight: one in the sender's download, one on the network and one in the upload."""
+"""The max batches of one KV load in flight: one being copied off the sender's GPU, one on the network and one being uploaded."""
 
 Sources: TypeAlias = tuple[tuple[str, Request], ...]
-"""Requests, each with the HOST:PORT of the sidecar that gets it."""
+"""A decode rank's requests to prefill ranks, as pairs of (prefill sidecar's HOST:PORT, request)."""
 
 
 class Credit(Struct, frozen=True):
-    """One batch of a load: the decode rank's permission to send it ``num_slots`` blocks.
+    """One batch of a KV load: the decode rank's permission for prefill ranks to send it ``num_slots`` blocks.
 
-    ``cargo`` says where they go in its cache, and ``before`` lists the blocks that precede them in their grant.
-
-    ``has_segments`` means that it covers several segments, of which the first can be uploaded while the others arrive.
-    ``on_metadata`` gets the metadata of the answer, if it has any.
+    Attributes:
+        cargo: The destination of the batch in the decode rank's KV cache.
+        before: The prompt's earlier blocks. They lead the block table that the sender gets, so that tokens keep their positions.
+        has_segments: Whether the batch arrives in several chunks, so that its upload to the GPU can start after the first.
+        on_metadata: Called with the sender's metadata, such as the first token, if the response has any.
     """
 
     cargo: Payload
@@ -50,7 +51,10 @@ class Credit(Struct, frozen=True):
         return self.sources[0][1].view
 
     def with_offset(self) -> Credit:
-        """Return this batch without the list of preceding blocks, which saves both sidecars from decoding and checking it."""
+        """Return a copy of this batch that gives its position in the prompt as an offset, instead of listing earlier blocks.
+
+        That saves the prefill and decode sidecars from decoding and checking the list.
+        """
         if not len(self.before):
             return self
         sources = tuple([(address, replace(request, first_block=len(self.before))) for address, request in self.sources])
@@ -70,32 +74,35 @@ class Credits(Protocol):
 
 
 class PartlyDirectCredits(Credits):
-    """The plan of a load that goes through staging slots, except for the arrays that a direct path can carry."""
+    """The plan of a KV load in which some cache arrays move device to device, and the others through host staging slots."""
 
     @abstractmethod
     def list_whole(self) -> list[Credit]:
-        """Return one batch for each part of the load that a direct path can carry."""
+        """Return one batch for each set of cache arrays that can be transferred device to device."""
 
     @abstractmethod
     def skip_whole(self, credit: Credit) -> None:
-        """Leave a part out of the staged load, because a direct path has delivered it. Call this before :meth:`take`."""
+        """Exclude the arrays of ``credit`` from host staging, because they have arrived device to device.
+
+        Call this before :meth:`take` returns the first staged batch.
+        """
 
     @abstractmethod
     def explain(self, detail: str) -> None:
-        """Attach the reason why the load is staged to its requests, so that the prefill sidecars report it."""
+        """Add ``detail``, the reason for staging in host memory, to the load's requests, for the prefill sidecars to report."""
 
 
 def choose_segment(memory: Memory, num_blocks: int) -> int:
-    """Return the blocks per segment for a load of ``num_blocks``, or 0 if they are received in place.
+    """Return how many of a transfer's ``num_blocks`` to stage in host memory at a time, or 0 if the cache needs no staging.
 
-    Each segment can cost both sidecars a wake-up, and eight ranks share each sidecar's GIL. A long prompt therefore gets larger
-    segments instead of more, although its last upload then takes longer.
+    Each such segment can cost the prefill and decode sidecars a wake-up, and at TP8 eight ranks share each sidecar's GIL. A long
+    prompt therefore gets larger segments instead of more, although the last upload to the GPU then takes longer.
     """
     return max(memory.max_blocks, min(memory.max_lease, -(-num_blocks // MAX_CREDITS)))
 
 
 class BlockCredits:
-    """Divides a load of whole ``blocks`` into segments of ``max_blocks``. If that is 0, one credit covers all blocks.
+    """Divides a KV load into batches (credits), in segments of ``max_blocks`` blocks. If that is 0, batches are unbounded.
 
     The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group. ``max_credit`` is
     the number of blocks that the prefill sidecars accept in one request.
@@ -110,7 +117,8 @@ class BlockCredits:
         self._num_left = len(blocks) - request.num_cached
         self._bounds = list(accumulate(request.num_missing or (self._num_left,), initial=request.num_cached))
         self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
-        # Clients of earlier releases expect a grant to list only its own segment, without the prompt's earlier blocks.
+        # Python clients of earlier kvferry versions expect the destination block table to list only the current batch, without
+        # the prompt's earlier blocks.
         self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
 
@@ -119,12 +127,12 @@ class BlockCredits:
         return not self._num_left
 
     def get_whole(self) -> Credit:
-        """Return all missing blocks as a single batch, because a direct path needs no staging segments."""
+        """Return all blocks that the decode rank lacks as one batch, for a device-to-device transfer, which needs no staging."""
         first = self._bounds[0]
         return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
 
     def explain(self, detail: str) -> None:
-        """Attach the reason why the load is staged to its requests, so that the prefill sidecars report it."""
+        """Add ``detail``, the reason for staging in host memory, to the load's requests, for the prefill sidecars to report."""
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
@@ -158,9 +166,10 @@ class BlockCredits:
         return first, end
 
     def _number_requests(self, first: int, has_segments: bool) -> Sources:
-        """Return the requests for the next segment.
+        """Return the requests to the prefill ranks for the next batch of blocks, with the batch's sequence number.
 
-        A prefill rank whose KV is not needed gets only the first, which releases its whole offer.
+        A prefill rank whose KV is not needed gets a request only with the first batch, which tells it that this rank reads
+        nothing.
         """
         number = self._number
         self._number = self._number + 1

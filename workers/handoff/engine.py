@@ -34,10 +34,11 @@ log = logging.getLogger(__name__)
 
 
 class HandoffEngine:
-    """Hands off the KV in ``memory``, through a pool with ``layout``, or on the ``direct`` paths where they work.
+    """Sends and receives one rank's KV: device to device on the ``direct`` paths if possible, else through the sidecar's pool.
 
-    Call the methods of ``sender`` and ``receiver`` with :attr:`run`, from any thread. Inside ``with engine.batch``, they are
-    deferred to the end of the block, and cost one write to the sidecar.
+    ``memory`` gives access to the KV cache, and ``layout`` describes the pool. Call the methods of ``sender`` and ``receiver``
+    with :attr:`run`, from any thread. Inside ``with engine.batch``, they are deferred to the end of the block, and cost one write
+    to the sidecar.
     """
 
     def __init__(
@@ -74,7 +75,8 @@ class HandoffEngine:
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
         """Return a new link to the sidecar, to be passed to :meth:`use`. Event loop only.
 
-        Without ``pool_dir``, or with a sidecar that takes no offers, the rank serves its peers itself through the RPC fallback.
+        If ``pool_dir`` is None or the sidecar is too old to run hand-offs, the link is a slower in-process substitute, and the
+        rank serves its peers' hand-off RPCs itself.
         """
 
         def end_session() -> None:

@@ -21,7 +21,10 @@ class Link(Protocol):
     def send(self, messages: Sequence[FromRank]) -> None: ...
 
     def revoke(self, key: int) -> None:
-        """Keep the sidecar from confirming a transfer of this offer, even if it is frozen and reads no messages."""
+        """Mark the outgoing hand-off ``key`` as withdrawn, so that the sidecar cannot report its transfer as successful.
+
+        This works even if the sidecar is frozen and reads no messages.
+        """
 
     def disconnect(self) -> None:
         """End the rank's session with its sidecar."""
@@ -71,7 +74,7 @@ class Outbox:
         self._is_deferred = False
 
     def post_downloading(self, key: int, first: int, count: int) -> None:
-        """Tell the sidecar that blocks of an offer are being downloaded. Adjacent segments share one message."""
+        """Tell the sidecar that blocks of the hand-off ``key`` are being copied to the host. Adjacent ranges share a message."""
         match self._messages:
             case [*_, Pages(state=PageState.DOWNLOADING) as last] if (last.key, last.first + last.count) == (key, first):
                 first = last.first
@@ -82,7 +85,10 @@ class Outbox:
         self.post(Pages(key, first, count, PageState.DOWNLOADING))
 
     def defer_offers(self) -> None:
-        """If only offers have been posted, delay them until the rank's next write. That saves the sidecar a wake-up."""
+        """Skip the next flush if only ``Offer`` messages, which announce new hand-offs, are queued.
+
+        They then go out with the rank's next write, which saves the sidecar a wake-up.
+        """
         self._is_deferred = all(isinstance(message, Offer) for message in self._messages)
 
     def switch(self, link: Link | None) -> None:

@@ -23,11 +23,12 @@ __all__ = ["ArenaMemory", "Blocks", "Copies", "Memory", "Payload", "StagedMemory
 
 log = logging.getLogger(__name__)
 
-# A segment is large enough to amortize a segment's messages, and small enough that the last upload adds only a few milliseconds.
+# KV is staged in segments of this size: large enough to amortize the control messages of each, and small enough that uploading
+# the last one to the GPU adds only a few milliseconds.
 _MAX_SEGMENT_BYTES = 128 << 20
 
 Blocks: TypeAlias = Sequence[int] | Indices
-"""Block IDs. An array may have a row of them for each layer."""
+"""Block IDs: a flat sequence that applies to all layers, or an array ``[layers, blocks]``."""
 Payload: TypeAlias = Blocks | Callable[[Bytes, Sequence[int]], list[PageCopy]]
 """The contents of leased staging slots: block IDs, or a function that returns the copies that pack data into the slots."""
 Copies: TypeAlias = list[Future[None]]
@@ -45,7 +46,7 @@ class Memory(Protocol):
 
     @property
     def in_place(self) -> PageState | None:
-        """The state in which the sidecar can read blocks straight from the KV cache, or None if they must be staged."""
+        """The ``PageState`` to report for blocks that the sidecar reads straight from the cache, or None if they need staging."""
 
     def reserve_for_receives(self) -> bool:
         """Keep staging slots free for a load. Return False if KV that waits to be sent still occupies too many of them."""
@@ -56,17 +57,20 @@ class Memory(Protocol):
     def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
         """Request staging slots, and call ``on_granted`` now or from a later :meth:`release`.
 
-        A prefetch is granted now or never.
+        A request with the purpose PREFETCH does not queue: if no slots are free now, it gets none.
         """
 
     def release(self, lease: Lease) -> None: ...
 
     def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
-        """Start copying between the cache and ``slots`` once ``after`` has completed. Without slots, only wait for it."""
+        """Start copying between the cache and the staging ``slots``, once the device event ``after`` has completed.
+
+        If ``slots`` is empty, the returned futures only wait for the event.
+        """
 
 
 class ArenaMemory:
-    """A KV cache in the sidecar's arena. Nothing is leased or copied."""
+    """A KV cache that lives in the sidecar's shared memory (the arena), and so needs no staging slots or copies."""
 
     max_blocks = 0
     max_lease = 0
@@ -100,15 +104,15 @@ class _HostCopier(HostDevice):
 
 
 class StagedMemory:
-    """A KV cache with the page arrays ``pages``, and its staging pool with ``layout``.
+    """A KV cache whose hand-offs are copied through a staging pool in the sidecar's shared memory. ``layout`` is the pool's.
 
-    The slots outlive sidecar sessions, because a new session may map the same arena.
+    Leases of staging slots survive a reconnect to the sidecar, because the new session may map the same memory.
 
     Args:
-        pages: One array per layer, or one per layer and tensor.
+        pages: The cache's arrays: one per layer, or separate K and V arrays for each layer.
         check: Called with the pool's page arrays and the slots before each upload. It may raise KvferryError.
-        has_device: Whether ``copier`` serves an accelerator, so that pages in host memory, such as HiSparse's, need a second
-            copier.
+        has_device: Whether ``copier`` serves an accelerator. If so, a second copier is created for any arrays that the engine
+            keeps in host memory, as HiSparse does.
 
     Attributes:
         in_place: Set it to ON_DEVICE while the sidecar has the cache registered for GPUDirect.

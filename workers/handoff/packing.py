@@ -1,10 +1,12 @@
 """Computes where slices of KV arrays are packed into staging slots, so that sender and receiver agree. Pure (no I/O).
 
-A packed hand-off serves caches that do not line up block by block. The reader lists *pieces*, each some shards of one part of an
-array's rows, or *units*. To the sidecars it is an ordinary hand-off of slots.
+Packing is used when the two ranks' caches do not line up block by block. The receiver requests a list of *pieces*. A piece
+selects rows of one cache array, and a range of tensor-parallel shards within each row. The data selected from one row is a
+*unit*. The sidecars know nothing of this, and transfer the slots as ordinary blocks.
 
-A *cell* is one layer's page of one slot. Both ranks put a unit into the smallest kind of cell that holds it, right behind the
-previous one if there is room. Where the sidecars reshard heads, a unit is exactly one cell, so its heads are where they expect.
+A *cell* is one layer's page of one staging slot, and layers may differ in page size. Both ranks put each unit into a cell of the
+smallest size that fits it, directly after the previous unit if there is room. If the sidecars reshard KV heads in transit, each
+unit fills exactly one cell, so that the heads lie at the offsets that the sidecars expect.
 """
 
 from __future__ import annotations
@@ -49,8 +51,8 @@ class SizedPiece(NamedTuple):
 class Placement(NamedTuple):
     """Where the rows of a slice of KV are packed in the staging pool.
 
-    Row ``i`` is in the grant's slot number ``slots[i]``. If that is ``slot`` in the pool, it starts at byte ``offsets[i] +
-    strides[i] * slot``.
+    ``slots[i]`` is an index into the list of staging slots that the transfer has leased. If the entry there is ``slot``, row
+    ``i`` starts in the pool at byte ``offsets[i] + strides[i] * slot``.
     """
 
     slots: Indices
@@ -92,7 +94,10 @@ class Cells:
         self._kinds: dict[int, Indices] = {size: pages[pages[:, 2] == size] for size in sorted(set(pages[:, 2].tolist()))}
 
     def split(self, pieces: Iterable[SizedPiece], max_slots: int) -> list[list[SizedPiece]]:
-        """Divide pieces into batches of at most ``max_slots`` slots, each of which fills the pages of every size."""
+        """Divide slices of KV into batches that each fit into ``max_slots`` staging slots.
+
+        A slot may have pages of several sizes. Each size is filled independently, so that one batch can use all of them.
+        """
         by_kind: dict[int, list[SizedPiece]] = {}
         for each in pieces:
             by_kind.setdefault(self._choose_kind(each.unit_bytes), []).append(each)
@@ -149,13 +154,17 @@ class Packed:
         self.num_slots = 1 + max(int(move.placement.slots[-1]) for move in moves)
 
     def build_copies(self, pool: Bytes, slots: Sequence[int], first: int = 0) -> list[PageCopy]:
-        """Return the copies between the cache and the staging ``slots`` of ``pool``, from the transfer's slot ``first`` on."""
+        """Return the copies between the cache and the staging ``slots`` of ``pool``.
+
+        ``slots`` may cover only part of the transfer. ``first`` is the position of ``slots[0]`` among all the transfer's slots.
+        """
         copies = []
         leased = np.asarray(slots, np.int64)
         for pages, rows, (numbers, offsets, strides) in self._moves:
             chosen = slice(*np.searchsorted(numbers, (first, first + len(slots))))
             if len(rows[chosen]):
-                # Packed data can start at any byte of the pool, so this view has a row at every byte.
+                # Copies address memory by row, but packed data can start at any byte. In this overlapping view of the pool, row i
+                # starts at byte i.
                 host: Bytes = np.ndarray((len(pool) - pages.shape[1] + 1, pages.shape[1]), np.uint8, pool, 0, (1, 1))
                 starts = offsets[chosen] + strides[chosen] * leased[numbers[chosen] - first]
                 copies.append(PageCopy([pages], rows[chosen], [host], starts))

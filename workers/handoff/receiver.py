@@ -32,14 +32,17 @@ class Incoming(Struct, eq=False):
     """The decode rank's state of one load, which receives a request's KV from its sources, the prefill ranks.
 
     Attributes:
-        name: Names its grants, so it must be unique among the rank's loads.
+        name: Identifies the load's *grants*, the sidecar's permissions for a peer to write destination blocks. It must be unique
+            among the rank's loads.
         watched: The requests that wait until the sources can supply blocks. It is empty if the load need not wait for that.
-        after: The event behind the last use of its blocks.
-        on_end: Called once, under the engine's lock, when nothing writes its blocks any more. ``error`` is then final.
-        on_opened: Called with its grant, if it has only one.
-        checks_size: Whether the caller chose the sources, which may therefore not cover this rank.
+        after: A device event recorded after the last use of the destination blocks.
+        on_end: Called once, under the hand-off engine's lock, when nothing writes its blocks any more. ``error`` is then final.
+        on_opened: Called when the sidecar has opened the grant. It is for loads that have only one.
+        checks_size: Whether to check the number of bytes received. Sources that the caller chose may lack some of this rank's
+            layers or heads.
         on_held: Called before ``on_end`` if the load has failed, but a direct transfer may go on writing its blocks for long.
-        is_staged: Whether to avoid the direct paths, because other loads write its blocks too and would spoil a test pattern.
+        is_staged: Whether to force host staging. It is set if other loads write the same blocks, and so would overwrite the
+            pattern with which an RDMA or NIXL path is tested.
     """
 
     name: RequestId
@@ -63,10 +66,10 @@ class Incoming(Struct, eq=False):
 
 
 class _Segment(Struct, eq=False):
-    """The part of a load that is received under one grant.
+    """One batch of a KV load, which is received into one lease of staging slots.
 
-    It waits for staging slots, and then for the sidecar's answer to its ``fill`` and for its uploads, which start as blocks
-    arrive.
+    It first waits for the slots. It then asks the sidecar to receive into them, in the message with the ID ``fill``. It ends
+    after the sidecar's response and after its uploads to the GPU, which start as blocks arrive.
     """
 
     load: Incoming
@@ -79,7 +82,7 @@ class _Segment(Struct, eq=False):
 
 
 class Receiver:
-    """Runs the loads of one decode rank, through a pool with ``layout``.
+    """Receives one decode rank's KV from prefill ranks, through the sidecar's shared-memory pool that ``layout`` describes.
 
     Call every method through ``outbox.serial.run``, which serializes them.
     """
@@ -95,7 +98,7 @@ class Receiver:
         self._loads: dict[Incoming, None] = {}
 
     def load(self, load: Incoming) -> None:
-        """Start a load. A load without a ``plan`` receives no KV, and only sends its ``watched`` requests."""
+        """Start receiving a request's KV. If ``load.plan`` is None, only the control requests in ``load.watched`` are sent."""
         if load.has_ended:
             return
         self._loads[load] = None
@@ -112,7 +115,11 @@ class Receiver:
         self._advance(load)
 
     def abort(self, load: Incoming, error: KvferryError) -> None:
-        """Fail a load. Staged blocks are free as soon as their uploads have stopped, without waiting for the sidecar."""
+        """Fail a KV load.
+
+        With host staging, the sidecar never writes the cache, so the load's blocks are free as soon as their uploads have
+        stopped.
+        """
         if load.error is None and not load.has_ended:
             load.error = error
             if self._watches.pop(load.watch, None):
@@ -127,7 +134,7 @@ class Receiver:
         self._advance(load)
 
     def abort_all(self, error: KvferryError) -> None:
-        """Fail all loads, because their sidecar can no longer write the memory that the rank uses."""
+        """Fail all loads after the sidecar session has ended. That sidecar must no longer be able to write the rank's memory."""
         for load in list(self._loads):
             self.abort(load, error)
         for fill in list(self._fills):
@@ -167,7 +174,7 @@ class Receiver:
         self._advance(load)
 
     def _advance(self, load: Incoming) -> None:
-        """Request the next segments that the prefill ranks have promised, or end the load if nothing is left to do."""
+        """Request the next batches of blocks that the prefill ranks can supply, or end the load if nothing is left to do."""
         plan = load.plan
         while plan and not plan.is_spent and load.error is None and len(load.segments) < MAX_CREDITS:
             if (credit := plan.take(load.promised, self._memory.count_receivable())) is None:
@@ -202,7 +209,8 @@ class Receiver:
             return
         before = credit.before
         if len(before) and self._memory.max_blocks:
-            # Earlier blocks count as cached, so that tokens keep their positions for a peer with another block size.
+            # Pad the block table with a placeholder slot for each earlier block of the prompt. These entries are declared cached
+            # and are never written, but keep the tokens' positions right for a peer with another block size.
             before = (min(set(range(len(slots) + 1)).difference(slots)),) * len(before)
         table: tuple[BlockId, ...] = (*before, *slots)  # type: ignore[arg-type]
         name = RequestId(f"{load.name}#s{segment.number}") if segment.number else load.name
@@ -217,7 +225,7 @@ class Receiver:
         )
 
     def _upload(self, segment: _Segment, end: int) -> None:
-        """Upload the received slots before ``end`` that have not been uploaded yet.
+        """Start copying a batch's received staging slots to the GPU, up to index ``end``, skipping those already started.
 
         This need not wait for the sender's confirmation, because the whole load fails if that does not arrive.
         """

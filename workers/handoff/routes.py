@@ -42,12 +42,16 @@ class Routes:
         return len(self.list_receivers(prefill_rank))
 
     def list_bystanders(self, decode_rank: int) -> list[int]:
-        """Return the prefill ranks that send nothing, and which ``decode_rank`` must therefore notify."""
+        """Return the prefill ranks that no decode rank reads, and that ``decode_rank`` must tell to free the prompt."""
         return [rank for rank in range(decode_rank, self.prefill_tp_size, self.decode_tp_size) if not self.count_receivers(rank)]
 
 
 class Route(NamedTuple):
-    """One request to a prefill rank. The fields are those of :class:`kvferry.control.HandOver`."""
+    """One request from a decode rank to the prefill rank ``rank``.
+
+    The decode rank is number ``reader`` of the ``num_readers`` that contact this prefill rank. If ``is_redundant`` is true, the
+    request asks for no KV, because other prefill ranks supply the same heads.
+    """
 
     rank: int
     reader: int

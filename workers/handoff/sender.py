@@ -25,11 +25,11 @@ from kvferry.workers.handoff.memory import Blocks, Copies, Memory, Payload, cut_
 __all__ = ["Outgoing", "Sender", "join_events", "new_key"]
 
 new_key = count(1).__next__
-"""Returns a number that is unique in this process, to identify an offer or a fill in messages to the sidecar."""
+"""Returns a number that is unique in this process, to identify a send or a receive request in messages to the sidecar."""
 
 _Ready = m.Pages | m.Staged | m.Resident
 _PREFETCHED = b"\1"
-_UNWANTED = b"\2"  # The decode ranks already have the block, so it is not downloaded.
+_UNWANTED = b"\2"  # Marks a block that the decode ranks already have, and that is therefore not copied to the host.
 
 
 class _Held(Struct, frozen=True):
@@ -50,10 +50,11 @@ class _AllOf(NamedTuple):
 
 
 class _Staging(Struct, eq=False):
-    """Staging slots for blocks of an offer. They are returned once the sidecar and the download are done with them."""
+    """Host staging slots for blocks that are being sent. They are freed once the sidecar and the GPU copy are done with them."""
 
     lease: Lease | None = None
-    chunk: object = None  # All segments that one prefetch() call downloads share this marker.
+    # Identifies the prefill chunk that these blocks belong to, so that the chunk's copies to the host can be reported together.
+    chunk: object = None
     copies: Copies = field(default_factory=list)
     is_wanted: bool = True
 
@@ -62,24 +63,27 @@ class Outgoing(Struct, eq=False):
     """The prefill rank's state of one offer, which makes a prompt's KV available to decode ranks.
 
     Attributes:
-        on_end: Called once, under the engine's lock, when nothing reads the offered blocks any more.
-        pack: Returns the payload for a packed request's pieces, from the given slot of its grant on.
+        on_end: Called once, under the hand-off engine's lock, when nothing reads the offered blocks any more.
+        pack: Used if a decode rank requests slices of cache arrays instead of whole blocks. It takes the slices and the index of
+            the first of the transfer's staging slots to fill, and returns what to copy into the slots.
     """
 
     terms: m.Offer
     on_end: Callable[[Sequence[HandoffReport], KvferryError | None], None]
     pack: Callable[[Sequence[Piece], int], Payload] | None = None
-    # Each offered block has one byte: _PREFETCHED, _UNWANTED, or 0 if it is neither.
+    # One byte per block: _PREFETCHED if its copy to the host was started ahead of a request, _UNWANTED if the decode ranks
+    # already have it, and otherwise 0.
     exposed: bytearray = field(default_factory=bytearray)
     held: list[_Held] = field(default_factory=list)
-    # Early downloads are keyed by the index of their first block in the offer.
+    # The GPU-to-host copies that started before a decode rank asked, keyed by their first block's position in the hand-off.
     prefetches: dict[int, _Staging] = field(default_factory=dict)
     jobs: dict[int, _Staging] = field(default_factory=dict)
     copying: set[_Staging] = field(default_factory=set)
-    # Reports of finished downloads are collected here while no transfer waits for them.
+    # Messages about finished GPU-to-host copies. While no decode rank waits, they are batched here to save the sidecar wake-ups.
     unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    # Whether some prefill chunk is neither in staging slots nor kept in the cache. Early downloads stop until it is.
+    # Whether a prefill chunk was not prefetched to staging slots. Decode ranks read in order, so later chunks are not prefetched
+    # either until Sender.hold() makes the skipped chunk available from the cache.
     has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False
@@ -94,29 +98,34 @@ class Outgoing(Struct, eq=False):
 
 
 class Sender:
-    """Manages the offers of one prefill rank. Call every method through ``outbox.serial.run``, which serializes them."""
+    """Manages a prefill rank's *offers*, each of which makes one prompt's KV available to decode ranks.
+
+    Call every method through ``outbox.serial.run``, which serializes them.
+    """
 
     def __init__(self, memory: Memory, outbox: Outbox) -> None:
         self._is_exposed = False
-        # The descriptions of the cache for direct paths that have yet to be sent to the sidecar.
+        # The unsent messages that tell the sidecar how peers can read the cache by RDMA or NIXL.
         self._views: Sequence[m.Exposed] = ()
-        # The offers that were made before direct paths were opened, and so did not report their device blocks.
+        # The keys of hand-offs that began before RDMA or NIXL became usable. The sidecar lacks their GPU block IDs, so those
+        # paths are announced only after these hand-offs end.
         self._unexposed: set[int] = set()
-        # Early downloads are skipped while readers are expected to use a direct path, as those of the last offer did.
+        # Whether decode ranks are expected to read by RDMA or NIXL, judging by the last hand-off. If so, blocks are not copied to
+        # host staging slots in advance.
         self._expects_direct = False
         self._memory = memory
         self._outbox = outbox
         self._run = outbox.serial.run
-        self._offers: dict[int, Outgoing] = {}  # The offers that the sidecar has not released yet, by key.
+        self._offers: dict[int, Outgoing] = {}  # The outgoing hand-offs that the sidecar has not yet reported as ended, by key.
 
     @property
     def offers(self) -> list[Outgoing]:
         return list(self._offers.values())
 
     def expose(self, exposed: Sequence[m.Exposed]) -> None:
-        """Tell the sidecar on which direct paths peers can read the cache.
+        """Tell the sidecar on which device-to-device paths (RDMA, NIXL) peers can read the cache.
 
-        This is delayed until earlier offers have ended, because the sidecar does not know their device blocks.
+        The messages wait for hand-offs that began before those paths opened, because the sidecar lacks their GPU block IDs.
         """
         if not self._is_exposed:
             self._unexposed = set(self._offers)
@@ -133,12 +142,12 @@ class Sender:
             self._outbox.post(out.terms)
 
     def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: DeviceEvent | None, copies: Copies) -> None:
-        """Download blocks to spare staging slots before a reader asks for them, once ``after`` has completed.
+        """Copy blocks to spare host staging slots before a decode rank asks for them, once the event ``after`` has completed.
 
-        The downloads are appended to ``copies``, and the caller must keep the blocks until they end.
+        The copies' futures are appended to ``copies``, and the caller must keep the blocks until they end.
 
-        Prefetching stops at the first chunk that gets no slots, until :meth:`hold` supplies that chunk. Readers proceed in order,
-        so the slots of later chunks would stay occupied, and be missing for the next prefill.
+        If a prefill chunk gets no slots, prefetching stops until :meth:`hold` makes that chunk available from the cache. Decode
+        ranks read in order, so later chunks would only occupy slots that the next prefill needs.
         """
         memory = self._memory
         end = first + _count(blocks)
@@ -177,13 +186,15 @@ class Sender:
         is_deferred: bool = False,
         end_token: int = 0,
     ) -> None:
-        """Make blocks available to decode ranks once the event ``after`` has completed.
+        """Make blocks available to decode ranks once the device event ``after`` has completed.
 
-        The caller must keep the blocks in the cache until the offer ends.
+        The caller must keep the blocks in the cache until the hand-off ends.
 
-        The last blocks of cache groups come with the tables of the ``other_groups``. With ``is_deferred``, the sidecar learns of
-        the blocks only once they are computed. It would otherwise stage them together with earlier ones, which would then wait.
-        A deferred promise may have the ``end_token`` of :class:`Pages`.
+        Args:
+            other_groups: The block tables of the cache groups after the first. Pass them with the first group's last blocks.
+            is_deferred: Tell the sidecar of the blocks only once they are computed. It would otherwise stage them together with
+                earlier blocks, which would then be delayed.
+            end_token: For deferred blocks, the number of leading tokens that are then computed in all full-attention groups.
         """
         key = out.terms.key
         state = self._memory.in_place
@@ -194,7 +205,9 @@ class Sender:
         out.has_gap = False
         if state is None:
             is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
-            if metadata or end_token or not is_prefetched:  # The sidecar already knows that prefetched blocks will be available.
+            # Prefetched blocks were already announced to the sidecar, so they need another message only to carry metadata or
+            # end_token.
+            if metadata or end_token or not is_prefetched:
                 promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
                 if is_deferred:
                     self._download(out, _Staging(), (), after, promise)
@@ -209,7 +222,7 @@ class Sender:
             self._download(out, _Staging(), (), after, pages)
 
     def compute(self, out: Outgoing, blocks: Sequence[int]) -> None:
-        """Tell the sidecar that an offer's ``blocks`` are being computed in shared memory, so that it can send them by layer.
+        """Tell the sidecar that a prompt's ``blocks`` are being computed in shared memory, so that it can send them by layer.
 
         Call :meth:`report_layer` after each layer, and :meth:`hold` at the end.
         """
@@ -223,7 +236,10 @@ class Sender:
             self._outbox.post(m.Layers(out.terms.key, out.num_layers))
 
     def withdraw(self, out: Outgoing, error: KvferryError | None = None, *, may_return: bool = False) -> None:
-        """End an offer. Staged blocks are free as soon as their downloads have stopped, without waiting for the sidecar."""
+        """Cancel an outgoing hand-off.
+
+        With host staging, the sidecar never reads the cache, so the blocks are free as soon as their copies to the host stop.
+        """
         if not out.is_closed:
             if out.terms.key in self._offers and self._outbox.link is not None:
                 self._outbox.link.revoke(out.terms.key)
@@ -231,7 +247,7 @@ class Sender:
             self._close(out, error)
 
     def release_all(self, error: KvferryError) -> None:
-        """End all offers, because their sidecar can no longer confirm a transfer."""
+        """Fail all outgoing hand-offs, because the sidecar session has ended and no transfer can be confirmed any more."""
         self._views = ()
         for out in self.offers:
             self._release(out, error)
@@ -259,7 +275,7 @@ class Sender:
                 self._report_downloads(out)
                 if out.num_layers:
                     self._outbox.post(m.Layers(message.key, out.num_layers))
-            case _:  # Ignore any other message, which concerns an offer that has been withdrawn.
+            case _:  # Any other message concerns a hand-off that was already cancelled, and is ignored.
                 pass
 
     def _stage(self, out: Outgoing, staging: _Staging, order: m.Stage) -> None:
@@ -314,9 +330,9 @@ class Sender:
         self._end_if_idle(out)
 
     def _report_downloads(self, out: Outgoing) -> None:
-        """Report the finished downloads to the sidecar.
+        """Report the finished GPU-to-host copies of a hand-off to the sidecar.
 
-        Unless a transfer waits, those of one prefill chunk are reported together, which saves the sidecar wake-ups.
+        Unless a decode rank is waiting, this is called once per prefill chunk, which saves the sidecar wake-ups.
         """
         if not out.is_closed:
             for ready in out.unreported:

@@ -2,7 +2,8 @@
 
 Read ``receiver`` first. It gets each load's path from ``choice``, and on first contact with a peer runs a *probe*, which
 transfers a test ``pattern``. It *holds* the blocks of a failed load until no write can reach them. A *token* is a random ID of a
-peer's registered cache, which reveals a restart. A *view* is a set of arrays that is addressed as one pool.
+peer's registered cache, which reveals a restart. A *view* is a set of cache arrays that have one layout and are transferred
+together.
 
 ``paths`` opens the paths that a rank's ``device_path`` asks for. For RDMA, ``dmabufs`` exports the cache to the sidecar's NIC.
 For NIXL, the prefill sidecar answers with a *loan*, the IDs of blocks that may be read; ``loans`` turns it into addresses, and

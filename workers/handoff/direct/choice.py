@@ -1,6 +1,6 @@
-"""Chooses a direct path or staging for each load, from its peers' history, and limits the blocks in direct transfers.
+"""Chooses RDMA, NIXL or host staging for each KV load, based on earlier transfers from the same prefill ranks.
 
-Pure (no I/O).
+It also limits how many cache blocks RDMA and NIXL transfers may write at once. Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -26,10 +26,13 @@ _MAX_EXPOSED_SHARE = 1 / 2
 
 
 class Choice(NamedTuple):
-    """The path for one load, or None if the load is refused.
+    """The transfer path that was chosen for one KV load.
 
-    A direct path has the sources' cache IDs in ``tokens`` once its test pattern is verified. ``why`` explains staging or a
-    refusal.
+    Attributes:
+        path: RDMA, NIXL or host staging, or None if the load is refused.
+        tokens: The IDs of the prefill ranks' registered caches, or None until a test transfer from them has succeeded on this
+            path.
+        why: The reason why the load is staged or refused.
     """
 
     path: DevicePath | None
@@ -46,9 +49,9 @@ class _Pair(Struct):
 
 
 class PathChooser:
-    """Chooses between direct paths and staging for a cache of ``num_blocks``.
+    """Chooses RDMA, NIXL or host staging for each load into a KV cache of ``num_blocks``.
 
-    ``sources`` identifies the ranks that serve a load together.
+    Successes and failures are tracked by the methods' ``sources`` argument, which identifies the set of prefill ranks of a load.
     """
 
     def __init__(self, num_blocks: int, *, is_required: bool) -> None:
@@ -82,24 +85,30 @@ class PathChooser:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
     def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
-        """Record that a direct path has delivered its test pattern intact. If ``tokens`` is None, require a new test instead."""
+        """Record that a test transfer from the prefill ranks ``sources`` arrived intact on ``path``.
+
+        ``tokens`` are the IDs of those ranks' registered caches. Pass None instead to make the next load test the path again.
+        """
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset
 
     def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
-        """Return whether these prefill ranks accept grants without the cached blocks."""
+        """Return whether the prefill ranks ``sources`` accept a block offset in place of the list of already cached blocks."""
         return self._get_pair(sources, path).allows_offset
 
     def succeed(self, sources: Hashable, path: DevicePath) -> None:
         self._get_pair(sources, path).backoff = 0.0
 
     def fail(self, sources: Hashable, path: DevicePath, why: str, now: float, max_seconds: float = inf) -> bool:
-        """Avoid a path for a while. Return False if that was decided already, by a load that ran at the same time."""
+        """Suspend ``path`` for the prefill ranks ``sources``, with exponential backoff.
+
+        Return False if it already is suspended.
+        """
         pair = self._get_pair(sources, path)
         if pair.retry_at > now:
             return False
-        # A required path is retried soon, because loads fail while it is suspended.
+        # If the configuration forbids falling back to staging, keep the backoff short, because loads fail until it ends.
         longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS
         pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, min(longest, max_seconds))
         pair.tokens = None
@@ -108,7 +117,11 @@ class PathChooser:
         return True
 
     def count(self, sources: Hashable, *, num_exposed: int = 0, num_held: int = 0) -> None:
-        """Adjust the number of blocks that direct transfers may write, and the number of those that failed loads still hold."""
+        """Add to the two block counts that limit new device-to-device transfers. The arguments may be negative.
+
+        ``num_exposed`` counts blocks that such transfers may write. ``num_held`` counts those among them whose load has failed,
+        but which cannot be reused until the transfer stops.
+        """
         self._num_exposed += num_exposed
         if num_held:
             self._held[sources] += num_held

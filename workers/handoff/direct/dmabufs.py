@@ -16,8 +16,9 @@ __all__ = ["Export"]
 
 
 class Export:
-    """A ``view`` of the cache, lent as one dma-buf per allocation to the sidecar of the session ``attachment``.
+    """Exports KV cache memory to the sidecar as one dma-buf per allocation, so that the sidecar can register it for RDMA.
 
+    ``attachment`` is the ID of the rank's session with the sidecar, and ``view`` is the ID of the exported set of cache arrays.
     The constructor blocks.
 
     Raises:

@@ -1,6 +1,6 @@
 """Turns a loan, the block IDs that a prefill rank lets a decode rank read, into the addresses that NIXL reads and writes.
 
-Pure.
+Pure (no I/O).
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class Lenders:
         self._known: dict[int, _Lender] = {}
 
     def plan_read(self, loan: Loan, blocks: Sequence[int], num_cached: int) -> Read:
-        """Plan the NIXL read into ``blocks``, skipping the first ``num_cached``.
+        """Compute the address ranges of a NIXL read into ``blocks``, of which the first ``num_cached`` must not be written.
 
-        Raises KvferryError if the peer's loan is invalid.
+        ``loan`` lists the blocks that the prefill rank allows this rank to read. Raises KvferryError if it is invalid.
         """
         cache = self._cache
         ours = self._cache.layout

@@ -1,7 +1,8 @@
 """Reads other ranks' KV caches through NIXL, and reports the end of a read only when it can no longer write.
 
-NIXL cannot cancel a transfer: one whose handle was released still writes when a frozen source resumes. So a posted part is polled
-until it ends, however long that takes. Its errors prove different things:
+NIXL cannot cancel a transfer: one whose handle was released still writes when a frozen source resumes. A read is posted as one or
+more NIXL transfers, called parts, and each is polled until it ends, however long that takes. Whether a part can still write after
+an error depends on the call that failed:
 
 * If preparing fails, nothing was posted.
 * Polling fails once the backend has ended all of the part's operations. UCX ends them by destroying the connection.
@@ -40,7 +41,7 @@ _log = logging.getLogger(__name__)
 _MAX_PART_BYTES = 512 << 20
 _MAX_BYTES_IN_FLIGHT = 1 << 30  # The limit on the bytes of unfinished NIXL reads. It applies to each prefill rank separately.
 _MAX_SOURCES = 256
-_IDLE_SECONDS = 600.0  # A source that is not read for this long is disconnected.
+_IDLE_SECONDS = 600.0  # A prefill rank that has not been read for this long is disconnected.
 _DRAIN_SECONDS = 0.5
 _CLOSE_SECONDS = 1.0
 
@@ -81,9 +82,9 @@ class _Posted(NamedTuple):
 
 
 class NixlReader:
-    """Registers the views of a rank's cache with NIXL, so that it can read its peers and they can read it. It is thread-safe.
+    """Registers a rank's KV cache with NIXL, so that the rank can read its peers and they can read it. It is thread-safe.
 
-    Each source has its own thread and its own limit on bytes in flight, so a frozen one delays no other.
+    Each peer that is read has its own thread and its own limit on bytes in flight, so a frozen one delays no other.
 
     Attributes:
         metadata: What a peer needs to read this rank.
@@ -109,11 +110,11 @@ class NixlReader:
         """Start to read ranges, given by absolute address, of the rank that has ``metadata``. This never blocks or raises.
 
         Args:
-            peer: The source's token, which names its thread.
+            peer: The ID of the remote rank's cache. It is used only to name the thread that reads from that rank.
             on_end: Called once, on any thread and possibly before this returns, when no write of this read can land any more.
 
         Returns:
-            A function that cancels the read. Parts that are not posted are dropped, and posted ones are awaited.
+            A function that cancels the read. Ranges not yet posted to NIXL are dropped, and ``on_end`` waits for the rest.
         """
         try:
             if not len(remote) == len(local) == len(sizes) or (len(sizes) and (sizes.min() <= 0 or remote.min() < 0)):
@@ -150,7 +151,8 @@ class NixlReader:
     def _open_source(self, peer: int, name: str) -> _Source:
         if self._is_closed:
             raise CancelledByCallerError("the NIXL read was cancelled", why="the rank is shutting down")
-        # A prefill rank that is evicted from the table of connections keeps its entry until it has disconnected.
+        # An evicted (retired) peer stays in _sources until it has disconnected, but no longer counts towards the connection
+        # limit. Reading from it again therefore needs room, like a new peer.
         if name not in self._sources or self._sources[name].is_retired:
             self._make_room()
         source = self._sources.pop(name, None)
@@ -177,7 +179,8 @@ class NixlReader:
         while True:
             source.run(self._device)
             with self._lock:
-                if not source.is_idle():  # A new read arrived while the connection to this prefill rank was being closed.
+                # A new read arrived while the connection to this prefill rank was being closed, so keep serving.
+                if not source.is_idle():
                     continue
                 del self._sources[source.name]
                 is_last = self._is_closed and not self._sources
@@ -224,7 +227,7 @@ class _Source:
             self._wake()
 
     def run(self, device: Device) -> None:
-        """Serve reads until the source is retired or has long been idle, and then disconnect it."""
+        """Run the NIXL reads from this peer until :meth:`retire` is called or the idle timeout passes, and then disconnect."""
         is_bound = False
         while reads := self._wait():
             try:
@@ -244,7 +247,7 @@ class _Source:
         self._changed.notify()
 
     def _wait(self) -> list[_Read]:
-        """Wait for a change or for the next poll, and return the open reads."""
+        """Sleep until a read is added or cancelled, or NIXL is due to be polled, and return the unfinished reads."""
         with self._changed:
             if not self._reads:
                 self._changed.wait_for(lambda: self._reads or self.is_retired, _IDLE_SECONDS)
@@ -280,7 +283,7 @@ class _Source:
             except Exception as error:
                 if self._agent.is_disconnect(error):
                     self._track(handle, read, nbytes)
-                else:  # The handle is leaked, because libfabric's completions refer to it.
+                else:  # The failed transfer's handle is leaked on purpose, because libfabric's completions refer to it.
                     # After a failed READ, post a small one whose completion shows that the first has stopped writing. If that
                     # fails too, the connection is down or accepts no reads.
                     with suppress(Exception):
@@ -301,7 +304,7 @@ class _Source:
         self._agent.release(handle)
 
     def _fail(self, cause: Exception) -> None:
-        """Fail all open reads, once every posted part has ended. The next read connects again."""
+        """Fail all unfinished reads from this peer once their NIXL transfers have ended. The next read connects again."""
         reads = self._reads.copy()
         started = time.monotonic()
         for read in reads:
@@ -357,6 +360,6 @@ class _Source:
 def _choose_pause(age: float) -> float:
     """Return the seconds between polls of a READ that is ``age`` seconds old.
 
-    NIXL has no completion event, and a source may stay frozen.
+    NIXL has no completion event, so it must be polled. The pause grows with age, so that a frozen peer costs little CPU time.
     """
     return min(max(age / 16, 100e-6), 0.02)

@@ -38,11 +38,13 @@ _BACKEND_VARIABLE = "KVFERRY_NIXL_BACKEND"
 _PROGRESS_DELAYS = {"UCX": 2_000_000, "LIBFABRIC": 100}
 # Wait for UCX's lock without spinning, and do not hold it while connecting to an unreachable host. UCX_* variables override both.
 _UCX_SETTINGS = "USE_MT_MUTEX=y,TCP_CONN_NB=y"
-# Without NVLink or GPUDirect RDMA, UCX would emulate a READ with messages through host memory. That is what staging does, and a
-# source whose reader dies during an emulated READ over TCP aborts. Without emulation the read fails, and the load is staged.
+# Turn off UCX's emulation of READs through host memory, which it would use without NVLink or GPUDirect RDMA. It gains nothing
+# over kvferry's own host staging, and the process being read aborts if its reader dies during an emulated READ over TCP. Without
+# emulation the read fails, and the load falls back to staging.
 _UCX_VRAM_SETTINGS = f"{_UCX_SETTINGS},PROTO_EMULATION_ENABLE=n"
 _NAME_BYTES = 16
-_HEADER_BYTES = _NAME_BYTES + 4  # The metadata is the agent's name, a CRC-32 and a Registration.
+# The metadata sent to peers is a header (agent name and CRC-32) followed by a msgpack Registration.
+_HEADER_BYTES = _NAME_BYTES + 4
 
 
 class Extents(NamedTuple):
@@ -63,7 +65,10 @@ class Registration(msgspec.Struct, frozen=True):
 
 
 def list_packages(cuda: str | None, hip: str | None) -> list[str]:
-    """Return the packages that may hold NIXL for a build of torch, best first. ``nixl`` is a source build or a dispatcher."""
+    """Return the Python packages that may provide NIXL for torch's CUDA or HIP version, best first.
+
+    The plain ``nixl`` package comes last. It is either built from source or forwards to a CUDA-specific package.
+    """
     if hip:
         return ["nixl_rocm", "nixl"]
     return [f"nixl_cu{cuda.partition('.')[0]}", "nixl"] if cuda else ["nixl_cu13", "nixl_cu12", "nixl"]
@@ -88,7 +93,8 @@ class _TableLock:
     """Mirrors NIXL's lock on its table of peers, so that calls wait here and not inside NIXL. ``with`` takes it in shared mode.
 
     NIXL releases handles and forgets peers without dropping the GIL, and a thread that waits to change the table keeps out new
-    transfers. Behind a libfabric post, which waits for a frozen peer's handshake, either would stall the whole rank.
+    transfers. A libfabric post can hold NIXL's lock while it waits for a frozen peer's handshake. Waiting for that lock inside
+    NIXL would then stall the whole rank.
     """
 
     def __init__(self) -> None:
@@ -123,7 +129,7 @@ class NixlAgent:
 
     def __init__(self, allocations: Sequence[DevicePages]) -> None:
         self._nixl = _import_bindings()
-        self._allocations = allocations  # NIXL does not keep registered memory alive.
+        self._allocations = allocations  # Keep a reference, because NIXL does not keep registered memory alive.
         self._table = _TableLock()
         self.name = secrets.token_hex(_NAME_BYTES)
         first = allocations[0]
@@ -151,7 +157,7 @@ class NixlAgent:
         """Load a peer's metadata.
 
         Raises:
-            ProtocolError: The metadata is damaged. UCX does not check its part, and may crash on it.
+            ProtocolError: The metadata is damaged. It is checked here because UCX does not validate it, and may crash.
             ConfigError: The peer uses another backend.
         """
         name = metadata[:_NAME_BYTES]
@@ -241,8 +247,8 @@ def _import_bindings() -> Any:
     packages = list_packages(getattr(version, "cuda", None), getattr(version, "hip", None))
     # Set the same UCX variable as vLLM does, to avoid a memory leak in UCX.
     os.environ.setdefault("UCX_RCACHE_MAX_UNRELEASED", "1024")
-    # NIXL's wheels put their own libnl in the global scope. If UCX's EFA module then loads the system's, the two share their
-    # lists and the process crashes at exit. Loaded first, the system's copy keeps its own.
+    # Load the system's libnl before NIXL. NIXL's wheels put their own libnl in the global symbol scope. If UCX's EFA module
+    # loaded the system's copy afterwards, the two would share internal lists and the process would crash at exit.
     with suppress(OSError):
         ctypes.CDLL("libnl-route-3.so.200")
     for package in packages:

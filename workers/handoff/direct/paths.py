@@ -1,4 +1,4 @@
-"""Opens the direct paths that a rank's ``device_path`` asks for."""
+"""Opens the device-to-device transfer paths (RDMA, NIXL) that a rank's ``device_path`` setting selects."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ class View(NamedTuple):
 
 
 class DirectPaths:
-    """The direct paths of a cache with the page arrays ``pages``, whose shape is that of ``layout``.
+    """Manages the device-to-device transfer paths (RDMA, NIXL) of the KV cache with the arrays ``pages`` and ``layout``.
 
-    A cache with several groups passes ``views`` instead. Create the object on the thread that queues the engine's kernels. All
-    methods block.
+    For a cache with several groups, pass ``views`` instead: numbered sets of arrays that each have one layout. Create the object
+    on the thread that queues the engine's kernels. All methods block.
 
     Attributes:
         obstacles: The paths in order of preference, each with why this rank cannot use it, or an empty string.
-        caches: The map of each view, by its number. It is empty if no path can address the cache.
-        on_lent: Called on another thread if the path ``rdma`` opens in the middle of a session.
+        caches: The memory map of each view, by its number. It is empty if no path can address the cache.
+        on_lent: Called on another thread if the path ``rdma`` becomes usable only after the rank has attached to its sidecar.
 
     Raises:
         ConfigError: A required path cannot work for this cache.
@@ -96,9 +96,9 @@ class DirectPaths:
         self.register()
 
     def register(self) -> bool:
-        """Register the cache for direct paths, and return whether that was needed.
+        """Register the KV cache for device-to-device transfers. Return False if it already is registered, or cannot be.
 
-        If so, the rank needs a new sidecar session.
+        After a result of True, the caller must start a new sidecar session, which announces the registration.
         """
         if not self.caches or self._is_registered:
             return False
@@ -114,14 +114,15 @@ class DirectPaths:
         return True
 
     def unregister(self) -> None:
-        """Close the paths, so that the engine can put other memory at the cache's addresses. No block may be in use."""
+        """Deregister the cache from RDMA and NIXL, so that the engine can remap its memory. No block may be in transfer."""
         if self._is_registered:
             recalled = [export.close() for export in self.exports.values()]
             self.close()
             self._is_registered = False
             self.reader = None
             self.obstacles.update(dict.fromkeys(self.obstacles, _UNREGISTERED))
-            wait(recalled, _RECALL_SECONDS)  # The sidecar's registration keeps the old memory allocated.
+            # Wait for the sidecar to deregister the cache, because its registration keeps the old memory allocated.
+            wait(recalled, _RECALL_SECONDS)
 
     def attach(self, pool_dir: Path | None, attachment: int) -> None:
         """Export the GPU cache to the sidecar of a new session, before the hand-off engine uses that session."""
@@ -145,7 +146,7 @@ class DirectPaths:
             export.close()
 
     def describe(self) -> list[Exposed]:
-        """Return the messages that tell the sidecar on which direct paths peers can read each view of the cache."""
+        """Return one message per set of cache arrays, which tells the sidecar whether peers can read it by RDMA or NIXL."""
         paths = tuple(path for path, obstacle in self.obstacles.items() if not obstacle)
         described = []
         if paths:
@@ -161,9 +162,9 @@ class DirectPaths:
             self.reader.close()
 
     def _lend(self, pool_dir: Path, attachment: int, detached: threading.Event) -> Exception | None:
-        """Export all views of the GPU cache to the sidecar, or none and return the error.
+        """Export the whole GPU cache to the sidecar as dma-bufs. Return the error if that fails, and otherwise None.
 
-        Undo that if the session ends meanwhile.
+        All exports are closed again if one fails, or if the sidecar session ends meanwhile.
         """
         exports = {}
         failure = None

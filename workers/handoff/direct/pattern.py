@@ -23,8 +23,9 @@ def make_pattern(layout: Layout) -> Bytes:
     """Return the test pattern for one block of ``layout``.
 
     A byte depends on its model-wide layer and head and on its place in the row, so ranks with any sharding, order and block size
-    agree. Keys equal values, because vLLM's are not where its layout says (``formats.with_token_order``). No byte is zero, and no
-    float is infinite or NaN, because a block may keep the pattern when it is freed.
+    agree. K and V get the same bytes, because vLLM may arrange them within a page differently from the declared layout (see
+    ``formats.with_token_order``). No byte is zero, and no float is infinite or NaN, because a block may keep the pattern when it
+    is freed.
     """
     if layout.layer_dims:
         one = replace(layout, layers=1, windows=(), layer_dims=(), layer_order=())
@@ -41,7 +42,10 @@ def make_pattern(layout: Layout) -> Bytes:
 
 
 class Pattern:
-    """Copies the pattern to and from a cache. Its host buffers are its own, so it never waits for a staging slot."""
+    """Writes and checks the known bytes with which ranks test an RDMA or NIXL path between their KV caches.
+
+    It has its own host buffers, so it never waits for a staging slot.
+    """
 
     def __init__(self, copier: Copier, cache: CacheMap) -> None:
         self._copier = copier
@@ -54,11 +58,14 @@ class Pattern:
         return self._copier.upload(copy, self._copier.device.record_event())
 
     def clear(self, block: int, after: DeviceEvent) -> Future[None]:
-        """Zero a block, which may still have the pattern of an earlier test."""
+        """Zero a block before a test transfer, so that a pattern left by an earlier test cannot make this test pass."""
         return self._copier.upload(self._pair(block, np.zeros_like(self._expected)), after)
 
     def read(self, block: int, after: DeviceEvent) -> tuple[Future[None], Callable[[], int]]:
-        """Download a block. Once that is done, the returned function counts how many of its bytes are wrong."""
+        """Start copying a block to the host. Return the copy's future, and a function to call once the copy is done.
+
+        The function counts the bytes that differ from the test pattern.
+        """
         found = np.zeros_like(self._expected)
         return self._copier.download(self._pair(block, found), after), lambda: int(np.count_nonzero(found != self._expected))
 

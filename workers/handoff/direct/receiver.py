@@ -1,9 +1,11 @@
-"""The decode side of a rank with direct paths: receives a load straight into its blocks, or passes it on to be staged.
+"""Receives KV straight into a decode rank's cache by RDMA or NIXL, or passes the load on to be staged in host memory.
 
-A transfer into the cache cannot always be stopped. A load therefore ends only on proof that its writes have: for RDMA, the
-sidecar's answer or the end of its export, and for NIXL, the end of every read. Until then a failed load is *held*.
+A transfer into the cache cannot always be stopped, so a load ends only on proof that no more writes can land. For RDMA, the proof
+is that the sidecar has responded or has deregistered the cache. For NIXL, it is that every read has ended. Until then a failed
+load is *held*: its blocks must not be reused.
 
-A load into cache groups is split into a part for each view. The parts run concurrently, and then the rest is staged.
+If the cache has several *views*, which are sets of arrays with one layout, a load runs one transfer per view concurrently.
+Whatever those transfers cannot carry is staged afterwards.
 """
 
 from __future__ import annotations
@@ -42,28 +44,35 @@ log = logging.getLogger(__name__)
 _MIN_PROBE_SECONDS = 3.0
 _MAX_PROBE_SECONDS = 10.0
 _STALLED_SECONDS = 0.5
-# An aborted load is reported as holding its blocks only after this long, because most aborts end within a round trip.
+# An aborted load is reported as blocking the reuse of its blocks only after this long, as most aborts end within a round trip.
 _GRACE_SECONDS = 0.1
-_MAX_ATTEMPTS = 6  # Each of the two paths may need three attempts: one that finds the peer restarted, a test pattern, and the KV.
+# RDMA and NIXL may each need three transfers for one load: one that finds that the peer has restarted, one that tests the path
+# again, and one for the KV.
+_MAX_ATTEMPTS = 6
 
 
 class _Part(Incoming):
-    """The part of a load that fills one view of the cache. If no direct path can carry it, it is left for staging."""
+    """The part of a KV load that fills one set of cache arrays. If neither RDMA nor NIXL can carry it, it is staged later."""
 
 
 class _Attempt(Struct, eq=False):
-    """One direct transfer for a load: of the test pattern into its first missing block, or of its KV."""
+    """One RDMA or NIXL transfer for a load.
+
+    It carries the KV, or a pattern that tests the path in the first destination block.
+    """
 
     load: Incoming
     credit: Credit
     chooser: PathChooser
     peers: Hashable
     path: DevicePath
-    # The IDs of the prefill ranks' caches that have passed the path's test, or None while that test is running.
+    # The IDs of the prefill ranks' registered caches, as learned from a successful transfer of the test pattern. None means that
+    # this attempt is itself that test transfer.
     tokens: tuple[int, ...] | None
     number: int
-    is_verified: bool  # This is True if this load has just verified the test pattern on the path.
-    requests: Sources = ()  # These are the load's requests for KV, before the direct path is added to them.
+    # Whether the same load received a correct test pattern over this RDMA or NIXL path just before this attempt.
+    is_verified: bool
+    requests: Sources = ()  # The KV requests to the prefill ranks, before the transfer path and cache IDs are filled in.
     sources: Sources = ()
     blocks: tuple[BlockId, ...] = ()
     num_cached: int = 0
@@ -72,15 +81,16 @@ class _Attempt(Struct, eq=False):
     posted_at: float = 0.0
     reads: dict[int, Callable[[], object]] = field(default_factory=dict)
     num_read: int = 0
-    export: Export | None = None  # This is set while a disconnected sidecar may still write to the exported cache.
+    # The cache's dma-buf export to a disconnected sidecar. The attempt cannot end while it is set, as RDMA writes may still land.
+    export: Export | None = None
     answer: m.Answer | None = None
     is_held: bool = False
 
 
 class DirectReceiver:
-    """Receives loads on a direct path where possible, and otherwise passes them to ``staged``, whose interface it shares.
+    """Receives KV by RDMA or NIXL where possible, and otherwise delegates to ``staged``, a receiver with the same interface.
 
-    Call every method through ``outbox.serial.run``.
+    Call every method through ``outbox.serial.run``, which serializes them.
     """
 
     def __init__(self, paths: DirectPaths, staged: Receiver, outbox: Outbox, loop: asyncio.AbstractEventLoop) -> None:
@@ -95,7 +105,7 @@ class DirectReceiver:
         }
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
-        # For each load that is split into one transfer per view of the cache, the transfers that have not finished.
+        # The unfinished transfers of each load that was split into one transfer per set of cache arrays.
         self._parts: dict[Incoming, set[Incoming]] = {}
         self._has_session = False
         self._attempts: dict[Incoming, _Attempt] = {}
@@ -114,9 +124,9 @@ class DirectReceiver:
         return paths.describe() if has_sidecar else []
 
     def add_exports(self) -> list[m.Exposed]:
-        """Start using direct paths for a cache that was exported after the session began.
+        """Start using RDMA for a cache that could be exported to the sidecar only after the rank had attached.
 
-        Return the messages that announce it.
+        Returns the messages that tell the sidecar how peers can now read the cache.
         """
         paths = self._paths
         self._exports = paths.exports | self._exports
@@ -160,7 +170,10 @@ class DirectReceiver:
             self._settle(attempt)
 
     def abort_all(self, error: KvferryError) -> None:
-        """Fail all loads, because the session has ended. Its sidecar may be frozen, with the cache still registered."""
+        """Fail all loads, because the sidecar session has ended.
+
+        The sidecar may only be frozen, so a load with an RDMA transfer in flight ends only once the cache is deregistered.
+        """
         exports = self._exports
         self._exports = {}
         self._has_session = False
@@ -180,7 +193,8 @@ class DirectReceiver:
         else:
             self._forget_fill(attempt)
             attempt.answer = message
-            # An answer that arrives while NIXL reads are still running is a failure, even if the prefill sidecar reports success.
+            # If the sidecar's final response arrives while NIXL reads are still running, the KV is incomplete. The load then
+            # fails even if the response reports success.
             if attempt.reads:
                 error = message.error or ProtocolError("the peer confirmed an unfinished read", where=WHERE)
                 if attempt.load.error is None and is_path_failure(error):
@@ -188,12 +202,13 @@ class DirectReceiver:
                 self.abort(attempt.load, error)
             self._settle(attempt)
 
-    # --- starting -----------------------------------------------------------------------------------------------------
+    # --- Choosing a load's path and starting its transfer ---
 
     def _split(self, load: Incoming, whole: Sequence[Credit]) -> None:
-        """Start a direct transfer for each view of the cache.
+        """Start one device-to-device transfer for each set of cache arrays in ``whole``.
 
-        If the first view must be staged, the whole load is, so that its pages still move during the prefill.
+        If the first set must be staged in host memory, the whole load is staged. Staging would otherwise start only after the
+        direct transfers, and could not overlap with the prefill.
         """
         choice = Choice(DevicePath.STAGED, why="none of its arrays can take a direct path")
         for first in whole[:1]:
@@ -274,7 +289,7 @@ class DirectReceiver:
     def _count_bytes(self, attempt: _Attempt) -> int:
         return (len(attempt.blocks) - attempt.num_cached) * self._paths.caches[attempt.credit.view].layout.block_bytes
 
-    # --- NIXL ---------------------------------------------------------------------------------------------------------
+    # --- Reading the prefill ranks' blocks through NIXL ---
 
     def _read(self, attempt: _Attempt, loan: m.Loan) -> None:
         reader = self._paths.reader
@@ -305,7 +320,7 @@ class DirectReceiver:
         request = m.Request(asked.name, m.Action.RETURN, asked.local_rank, asked.rank, asked.dp_rank, asked.part, early=True)
         self._outbox.post(m.Fill(new_key(), ((address, replace(request, returned=done)),)))
 
-    # --- ending -------------------------------------------------------------------------------------------------------
+    # --- Finishing, retrying and failing transfers ---
 
     def _forget_fill(self, attempt: _Attempt) -> None:
         self._fills.pop(attempt.fill, None)
@@ -383,9 +398,9 @@ class DirectReceiver:
             self._end(attempt)
 
     def _distrust(self, attempt: _Attempt, error: KvferryError, *, blames_path: bool) -> None:
-        """Require a new test of a direct path after a failed transfer.
+        """React to a failed RDMA or NIXL transfer by making the next load from these peers transfer a test pattern first.
 
-        Suspend the path instead if that transfer was the test, or came right after one.
+        Suspend the path instead if the test pattern itself failed, or if the path caused a failure right after passing the test.
         """
         max_seconds = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else math.inf
         if attempt.tokens is not None and not (attempt.is_verified and blames_path):
@@ -437,7 +452,10 @@ class DirectReceiver:
             on_held(load)
 
     def _end_part(self, load: Incoming, part: Incoming) -> None:
-        """Handle the end of one view's transfer. After the last, stage what is left of the load, or end it if it has failed."""
+        """Handle the end of one of the concurrent device-to-device transfers into which ``load`` was split.
+
+        After the last of them, the remaining KV is staged through host memory, unless the load has failed.
+        """
         if part.error is not None and load.error is None:
             self.abort(load, part.error)
         load.reports += part.reports
@@ -453,7 +471,10 @@ class DirectReceiver:
 
 
 def _make_probes(attempt: _Attempt) -> Sources:
-    """Return the requests for one block of the test pattern, under a unique name, because each decode rank tests for itself."""
+    """Return the requests that ask the prefill ranks for one block of known bytes, to test an RDMA or NIXL path.
+
+    They get a unique hand-off name, because each decode rank runs its own test.
+    """
     name = RequestId(f"{attempt.load.name}#probe-{secrets.token_hex(8)}")
     one_block = {"num_blocks": 1, "num_cached": 0, "num_missing": (), "reader": 0, "num_readers": 1, "note": b"", "digest": b""}
     seconds = min(
