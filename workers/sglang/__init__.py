@@ -3,7 +3,7 @@
 Read ``plugin`` first. SGLang loads it in every process, and it registers the transfer backend. ``hicache`` is the storage
 backend. The folders have the same names as those of the vLLM connector where they do the same job:
 
-- ``handoff`` sends KV from prefill to decode instances, and between decode instances for a move.
+- ``handoff`` sends KV from prefill to decode instances, and between decode instances when a running request moves.
 - ``store`` maps HiCache's host pools to blocks of the KV store.
 - ``cache`` describes a scheduler's KV pools.
 - ``identity`` identifies the weights, and ``request`` a request's tokens and adapter.

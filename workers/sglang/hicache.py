@@ -1,8 +1,8 @@
 """SGLang's HiCache storage backend on the kvferry store.
 
-SGLang's page keys hash the tokens, the cache salt and the extra key, in which ``inputs`` puts the adapter's digest. The client
-adds the fingerprint, which here includes the shard and the page format, and the weight version. Pools that may have a draft
-model's layers add its identity. Any failure is a cache miss.
+SGLang's page keys hash the tokens, the cache salt and ``extra_key``, to which kvferry adds a hash of the LoRA adapter. The
+store's keys also hash the model, its weight version, the rank's shard and the page format. For a host pool that may hold a draft
+model's layers, they hash the draft model too. Any failure is a cache miss.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _KV = "kv"
 
 
 class KvferryStorage(HiCacheStorage):
-    """One rank's backend. SGLang calls it from its prefetch and backup threads."""
+    """One rank's HiCache storage backend on the kvferry store. SGLang calls it from its prefetch and backup threads."""
 
     # Every rank writes to the store. SGLang would elect one writer for all hosts, but each host has its own store pool.
     requires_rank_local_backup = True
@@ -54,11 +54,15 @@ class KvferryStorage(HiCacheStorage):
         self._extras: dict[str, ExtraPool] = {}
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
-        """Attach to the sidecar. A sidecar that has no store stops the server from starting; a missing one does not."""
+        """Register HiCache's main host pool, and attach to the sidecar's store.
+
+        A sidecar that is configured without a store makes the server's start fail. An unreachable sidecar is only reported.
+        """
         super().register_mem_pool_host(mem_pool_host)
         model = self._identity.fingerprint
         self._draft = describe_draft()
-        # Pages that have only the target's layers keep the keys under which earlier releases stored them.
+        # Add the draft model to the store keys only if the pages may hold its layers. Other pages thus keep the keys under which
+        # earlier kvferry versions stored them.
         if self._draft and _may_have_draft_layers(mem_pool_host):
             model = replace(model, dtype=f"{model.dtype}, draft {self._draft}")
         self._format = KVFormat(self._config, mem_pool_host, view_host_pool(mem_pool_host), model)
@@ -109,7 +113,7 @@ class KvferryStorage(HiCacheStorage):
             else:
                 found = set(range(1, lookup(stored) + 1)) if transfer.hit_policy == "all_pages" else set()
             hits[transfer.name] = max(found, default=0)
-            # A pool with the block_groups policy is optional, and does not limit the hit.
+            # A host pool with SGLang's hit policy "block_groups" is optional, so its misses do not shorten the usable prefix.
             ends = ends if transfer.hit_policy == "block_groups" else ends & found
         return make_lookup_result(max(ends, default=0), hits, sorted(ends))
 
@@ -123,7 +127,7 @@ class KvferryStorage(HiCacheStorage):
         raise ConfigError("one instance cannot clear the shared KV store", hint="Set a new weight version instead.")
 
     def close(self) -> None:
-        if hasattr(self, "_client"):  # SGLang also closes a backend whose registration failed.
+        if hasattr(self, "_client"):  # There may be no client, because SGLang also closes a backend whose registration failed.
             self._client.close()
 
     def _refuse_legacy_call(self, *_: object, **__: object) -> NoReturn:
@@ -132,7 +136,10 @@ class KvferryStorage(HiCacheStorage):
     get = set = batch_get = batch_set = _refuse_legacy_call
 
     def _use_earlier_format(self) -> None:
-        """Fall back to an earlier sidecar's format: a store pool per rank, or one for the ranks with the same latent."""
+        """Reconnect in a format for sidecars that are too old to let several ranks write slices of one block.
+
+        Each rank then has its own store pool, except that ranks with the same MLA latent share one if the sidecar can do that.
+        """
         config = self._config
         self._num_joint_ranks = 1
         if getattr(config, "rank_replicated", False) and self._share.num_ranks > 1:
@@ -162,7 +169,10 @@ class KvferryStorage(HiCacheStorage):
         )
 
     def _flush(self, clear: Callable[[], None]) -> None:
-        """Record a cache flush. After a weight update, the host pool can hold KV of the old weights until it is flushed."""
+        """Clear the host pool, and allow the store to be used again after a weight update.
+
+        Between the update and this flush, the host pool can hold KV of the old weights, which must not be stored.
+        """
         clear()
         self._num_flushed_updates = self._identity.num_updates
 
@@ -203,5 +213,5 @@ class KvferryStorage(HiCacheStorage):
 
 
 def _may_have_draft_layers(pool: Any) -> bool:
-    """Return whether a host pool may have a draft model's layers after the target's. A pool that does not say may have them."""
+    """Return whether a host pool may hold a draft model's layers. One without ``target_layer_num`` is assumed to."""
     return bool(getattr(pool, "target_layer_num", None) != pool.layer_num)

@@ -22,7 +22,7 @@ from kvferry.workers.sglang.identity.weight_status import WeightStatus
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
 
-# A request keeps its KV until SGLang notices that the client has left, which by default takes up to 4 s.
+# How often SGLang checks for disconnected clients. Their requests keep their KV until then, which by default takes up to 4 s.
 _DISCONNECT_SECONDS = 0.5
 
 
@@ -79,7 +79,8 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
     if check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
         from kvferry.workers.sglang.compat.cache_feed import SchedulerFeed
 
-        # The cache feed is patched in last, so that it removes its messages before another patch mistakes them for aborts.
+        # Install this patch last, so that it runs first. Routers' cache subscriptions arrive as AbortReq messages, and it must
+        # remove them before another patch mistakes them for aborts.
         SchedulerFeed(queue.scheduler)
     return manager
 
@@ -87,7 +88,8 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
 def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat.disaggregation import envs
 
-    # With the Rust server, nothing would stop clients from forging the parameters that resume a request.
+    # Turn failover off with SGLang's Rust API server, because only the Python server removes the internal resume parameters that
+    # a client could forge.
     if envs.SGLANG_RUST_SERVER.get():
         report_off(OptionalFeature.FAILOVER, "SGLANG_RUST_SERVER replaces the API server that records requests")
         return create(queue, *args)
@@ -110,7 +112,7 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
 
 
 def _audit_other_backend(queue: Any, args: Any) -> None:
-    """Let routers audit the KV that NIXL or Mooncake delivers, if the engine has their audit key."""
+    """Let routers audit the KV that NIXL or Mooncake delivers, if the secret key that authenticates audits is configured."""
     from kvferry.workers.audit.orders import read_key
 
     if not read_key():
@@ -133,10 +135,14 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
 
 
 def _add_report_route(backend: str) -> None:
-    """Add the route that lists disabled features. It is served with any transfer backend, as are the store and audits."""
+    """Add the HTTP route that lists disabled kvferry features.
+
+    It is added with any transfer backend, because the KV store and audits also work without kvferry's.
+    """
     from kvferry.workers.features.route import add_report_route
 
-    if server := sys.modules.get("sglang.srt.entrypoints.http_server"):  # An offline engine has no HTTP server.
+    # An offline engine has no HTTP server to add the route to.
+    if server := sys.modules.get("sglang.srt.entrypoints.http_server"):
         add_report_route(server.app)
         if backend != BACKEND:
             report_off(OptionalFeature.FAILOVER, f"its transfer backend is not {BACKEND}", is_expected=True)
@@ -147,7 +153,8 @@ def _add_resume(manager: Any) -> None:
         return
     from kvferry.workers.sglang.resume import server
 
-    # If this SGLang cannot move KV, still support resuming. The decode schedulers report the missing feature.
+    # If this SGLang version cannot transfer a running request's KV, requests can still resume by recomputing it. The decode
+    # schedulers report that limitation, so it is not reported here.
     if find_missing(needs.MOVES):
         server.install(manager)
         return

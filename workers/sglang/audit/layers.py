@@ -1,6 +1,6 @@
 """Locates a prompt's KV and states in each buffer that SGLang hands off.
 
-Instances of different parallel sizes compare their results, so layers and heads are numbered across ranks.
+Audit results are compared between instances of different parallel sizes, so layers and heads have model-wide numbers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _GROUPS = {"keys": "attention", "values": "attention", "latent": "attention"}
 
 
 class Prompt(NamedTuple):
-    """Where a request has its prompt: the slot of each token, its row in the request pool, and the slot of its states."""
+    """A prompt's location in SGLang's pools: each token's KV slot, the ``req_to_token`` row, and the recurrent state's slot."""
 
     tokens: Sequence[int]
     slots: torch.Tensor
@@ -37,13 +37,14 @@ class Prompt(NamedTuple):
 
 
 class Address(NamedTuple):
-    """How a buffer with a row for every ``ratio`` tokens is indexed.
+    """Maps a prompt's token positions to the rows of a KV buffer that has one row for every ``ratio`` tokens.
 
     Attributes:
-        find_first: Returns the first token that a prompt of this length is certain to have there.
-        locate: Returns the rows of the tokens at these positions.
-        is_window: Whether pages are freed as the request goes on.
-        is_ring: Whether rows are overwritten as it goes on. Only hand-offs are certain to copy those.
+        find_first: Given a prompt's length, returns the position of the first token that is certain to be still in the buffer.
+        locate: Given a prompt and token positions, returns their row indices in the buffer.
+        is_window: Whether this is sliding-window KV, whose old pages are freed as the request decodes.
+        is_ring: Whether this is a circular buffer, whose rows are overwritten as the request decodes. Hand-offs copy such
+            buffers, but the store may not.
     """
 
     ratio: int
@@ -55,7 +56,7 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TokenLayer:
-    """A buffer with rows of tokens. ``group`` names its kind of KV for users."""
+    """One layer's buffer of per-token KV. ``group`` names its kind in audit reports, such as "window attention"."""
 
     group: str
     layer: str
@@ -68,11 +69,11 @@ class TokenLayer:
 
 @dataclass(frozen=True, slots=True)
 class StateLayer:
-    """A buffer with the state after a prompt's last token.
+    """One layer's buffer of per-request state, such as a Mamba state, which reflects the prompt up to its last token.
 
     Attributes:
-        locate: Returns the prompt's items of the array.
-        dtype: The type of its values, or None if they are not compared with a recomputation.
+        locate: Returns the indices along the buffer's first axis at which a prompt's state lies.
+        dtype: The type of the state's values, or None if the audit only hashes them and does not compare a recomputation.
     """
 
     group: str
@@ -88,10 +89,11 @@ class Layers:
     """Describes each of a rank's KV and state buffers for the audit. The model's sliding window has ``window`` tokens.
 
     Attributes:
-        skipped: The target model's KV whose values cannot be decoded. Its bytes are still digested.
+        skipped: The names of the target (non-draft) model's buffers that cannot be decoded to floats. The audit still hashes
+            their bytes, but cannot compare them with a recomputation.
 
     Raises:
-        ConfigError: It is unknown where a buffer has a prompt.
+        ConfigError: The audit does not know how to find a prompt's data in one of the buffers.
     """
 
     def __init__(self, entries: Sequence[Entry], geometry: Geometry, window: int, tp_rank: int) -> None:
@@ -106,14 +108,15 @@ class Layers:
         for entry in entries:
             for buffer, described in zip(entry.buffers, describe_arrays(entry, geometry), strict=True):
                 self._add(entry, buffer, described)
-        # Recurrent states are hashed in this many equal parts. The number is divisible by every possible TP size, so that ranks
-        # of different sizes can be compared.
+        # Recurrent states are hashed in this many equal parts. The number is divisible by every possible TP size, so that
+        # instances of different TP sizes can be compared.
         self._num_state_heads = math.gcd(*(size for each in self.states if each.dtype for size in each.described.tp_sizes))
 
     def split_state(self, state: StateLayer, items: torch.Tensor) -> tuple[int, torch.Tensor]:
-        """Split a rank's recurrent state into ``[heads, bytes]``, and return its first head's index with it.
+        """Split this rank's recurrent state into units that can be compared across TP sizes, which the audit calls heads.
 
-        A head here is an equal share of each section that tensor parallelism shards.
+        Returns the model-wide index of the rank's first head, and the state as ``[heads, bytes]``. If the state has several
+        separately sharded sections, each head takes an equal slice of every section.
         """
         sizes = state.described.tp_sizes
         if not sizes:
@@ -122,7 +125,7 @@ class Layers:
         num_heads = math.gcd(self._num_state_heads, *sizes) // tp_size
         sections = torch.split(items[0], [size // tp_size for size in sizes], 1)
         heads = [torch.unflatten(each, 1, (num_heads, -1)).transpose(0, 1).flatten(1) for each in sections]
-        # Avoid a copy for a state with a single section, as the large states have.
+        # Skip torch.cat(), which copies, if the state has only one sharded section. That is the case for the large states.
         joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]
         return self._tp_rank * num_heads, joined
 
@@ -162,7 +165,10 @@ class Layers:
         self.states.append(StateLayer(group, *self._name(buffer, described, group), described, locate))
 
     def _add_pages(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
-        """Audit a buffer of unknown format by hashing whole pages. Its last page changes with each token, like a state."""
+        """Add a KV buffer of unknown format to the audit, which then hashes whole pages instead of single tokens.
+
+        A prompt's last page changes with each new token, so it is snapshotted separately, like a recurrent state.
+        """
         name = buffer.origin.field
         if not buffer.origin.is_draft:
             self.skipped.add(f"{type(buffer.origin.holders[-1]).__name__}.{name}")
@@ -184,7 +190,7 @@ class Layers:
         name = found.name
         if entry.kind in (*_WINDOWS, "swa_ring"):
             group = f"window {group}"
-            # A window's latent needs its own name, because the layer may have a compressed latent too.
+            # A sliding window's MLA latent gets a distinct name, because the same layer may also have a compressed latent.
             name = "window latent" if name == "latent" else name
         if buffer.origin.field == "kv_score":
             group = f"inputs of {buffer.origin.holders[-2].ratio}-token compressors"
@@ -193,12 +199,15 @@ class Layers:
         num_heads = described.tp_sizes[0] if described.tp_sizes else tp_size * found.num_heads
         first_head = 0 if described.is_replicated else self._tp_rank * num_heads // tp_size
         address = self._find_address(entry, buffer, found.per_item)
-        # Layers of one kind share an address, so that their row indices are computed only once.
+        # Layers of one kind share one Address object (the token-to-row mapping), so their row indices are computed only once.
         address = self._addresses.setdefault((id(entry), group, found.per_item), address)
         self.tokens.append(TokenLayer(group, *self._name(buffer, described, name), first_head, found, address, is_draft))
 
     def _name(self, buffer: Buffer, described: CacheArray, name: str) -> tuple[str, str]:
-        """Return the names of a buffer's layer and tensor. Instances of all releases match their sketches by these."""
+        """Return the layer name and tensor name under which a buffer's audit results are reported.
+
+        Results of different instances are matched by these names, so they must stay the same across kvferry versions.
+        """
         layer = "all layers" if buffer.layer is None else f"layer {buffer.layer}"
         if buffer.origin.is_draft:
             layer = f"draft layer {buffer.origin.position}"
@@ -207,7 +216,7 @@ class Layers:
         if number or name == "state":
             name += f" {number}"
         if not (described.is_replicated or described.tp_sizes) and self._geometry.tp_size > 1:
-            # With unknown sharding, only ranks at the same TP size can be compared.
+            # The buffer's sharding is unknown, so put the TP size in its name. It is then compared only at equal TP sizes.
             name += f" at TP size {self._geometry.tp_size}"
         return layer, name
 
@@ -254,5 +263,5 @@ def _locate_state(prompt: Prompt) -> torch.Tensor:
 
 
 def _locate_with(list_items: Callable[[int, int], Any]) -> Callable[[Prompt], torch.Tensor]:
-    """Return a function that locates a prompt's state with ``list_items(request_row, num_tokens)``, as a device tensor."""
+    """Wrap ``list_items(request_row, num_tokens)`` as a function from a prompt to its state's indices, as a device tensor."""
     return lambda prompt: upload(np.asarray(list_items(prompt.row, len(prompt.tokens)), np.int64), prompt.slots.device)

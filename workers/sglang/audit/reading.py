@@ -37,7 +37,10 @@ def join_shares(shares: Sequence[Share]) -> Share:
 
 
 class Reading:
-    """One rank's running audit of a prompt. ``header`` is the sketch without its tokens, projections and digests."""
+    """One rank's running audit of a prompt's KV.
+
+    ``header`` has the metadata for the reply to the router, such as the engine's settings and the number of cached tokens.
+    """
 
     def __init__(self, header: Sketch, prompt: Prompt, rank: int) -> None:
         self.header = header
@@ -51,17 +54,18 @@ class Reading:
         self.job.digest(self._compare_slots(self._prompt.slots.clone()))
 
     def digest_metadata(self, fields: Mapping[str, bytes]) -> None:
-        """Digest what a hand-off carries besides the KV."""
+        """Add hashes of the hand-off's metadata ``fields``, such as token counts and log probabilities, to the audit."""
         self.job.digest(map(self._describe_field, fields, fields.values()))
 
     def abandon(self, why: str) -> None:
-        """Stop reading, because the pages are about to be reused."""
+        """Abort the audit if it is unfinished, because SGLang is about to reuse the prompt's KV pages."""
         if not self.job.is_done:
             self.job.abort(why)
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        # A router that requests no digests fetches the results only once, so the audit must finish now.
+        # A router that does not ask for exact KV hashes fetches the audit's results once and does not poll, so finish the audit
+        # now.
         if not order.wants_digests:
             job.finish()
         if job.is_done and self._num_replaced is not None:

@@ -1,6 +1,7 @@
-"""Reads the rows of SGLang's buffers as bytes or floats. A row is one token's, or in a compressed cache that of several tokens.
+"""Reads the rows of SGLang's KV buffers as bytes or floats. A row holds one token's KV, or several tokens' if compressed.
 
-Quantized values are multiplied by their scales, because rounding can move a scale by a whole power of two.
+Quantized values are multiplied by their scales before they are compared. Rounding noise can change a scale by a power of two, so
+nearly equal KV can have very different quantized values.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ _PLAIN_FIELDS = {
 
 
 class Rows(NamedTuple):
-    """Reads a buffer as floats.
+    """Reads one of SGLang's KV buffers as floats. A row holds one token's KV, or several tokens' in a compressed cache.
 
-    ``read`` takes row indices, and returns ``[rows, heads, dim]``. An item of the buffer has ``per_item`` rows.
+    ``read`` takes row indices, and returns ``[rows, heads, dim]``. ``per_item`` is the number of rows in each of the units,
+    usually pages, in which SGLang transfers the buffer.
     """
 
     name: str
@@ -66,7 +68,10 @@ def view_rows(buffer: Buffer) -> Rows:
 
 
 def find_format(buffer: Buffer) -> Format | None:
-    """Return a buffer's format, or None if it is unknown. Subclasses rearrange pages, so a pool's class must match exactly."""
+    """Return how to gather and decode the rows of a KV buffer, or None if its format is unknown.
+
+    SGLang's pool classes are matched by exact name, because their subclasses may arrange pages differently.
+    """
     tensor = buffer.origin.tensor
     field = buffer.origin.field
     holder = buffer.origin.holders[-1]
@@ -88,7 +93,7 @@ def find_format(buffer: Buffer) -> Format | None:
         layout = holder.kv_layout
         addressing = layout.row_addressing(holder.page_size)
         return _view_paged(name, buffer, holder.page_size, addressing, (layout.data_bytes, layout.scale_bytes), _decode_v4)
-    # The indexer's key format is not supported on ROCm, which shuffles the keys within a page.
+    # On ROCm, SGLang shuffles the sparse-attention indexer's keys within a page, so their format counts as unknown there.
     if kind in ("IndexKeyCache", "DeepSeekV4IndexerPool") and not torch.version.hip:
         pool = getattr(holder, "pool", holder)
         if not pool.use_fp4_indexer and pool.index_head_dim == _INDEX_DIM:
@@ -132,7 +137,8 @@ def _view_paged(
 ) -> Format:
     """Return the format of pages that hold quantized values and their scales.
 
-    ``addressing`` has the values' stride, and the scales' start and stride. ``sizes`` has a row's bytes of values and of scales.
+    ``addressing`` is (row stride of the values, offset of the scales in a page, row stride of the scales). ``sizes`` is (size of
+    a row's values, size of its scales). All are in bytes.
     """
     pages = buffer.items.view(-1, buffer.origin.tensor.shape[1])
     (stride, scale_start, scale_stride) = addressing

@@ -1,4 +1,4 @@
-"""Runs the audits that routers order in an SGLang scheduler. All its ranks see the same requests and make the same decisions."""
+"""Runs KV audits in an SGLang scheduler when a router asks for them. All ranks see the same requests and decide alike."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.identity.weights import get_identity
 
-# An audit copies only a prompt's last recurrent states. A store hit ends at one of those, and each takes megabytes of device
-# memory.
+# An audit keeps copies of only the last few recurrent-state checkpoints that a prefill caches, because each takes megabytes of
+# device memory. A later store hit for the prompt ends at one of those.
 _MAX_CACHED_STATES = 2
 _UNREADABLE = "the KV pool cannot be read"
 
@@ -59,7 +59,10 @@ def install_audit(queue: Any, args: Any) -> None:
 
 
 def audit_move(request: Any, num_tokens: int) -> None:
-    """Hash the KV of an audited request's first ``num_tokens`` tokens again, after it has moved to another instance."""
+    """Hash the KV of an audited request's first ``num_tokens`` tokens, after sending it to another decode instance.
+
+    The router can then compare the other instance's copy with this source.
+    """
     if audited := _get_audit(request):
         audited.read(request, num_tokens)
 
@@ -69,11 +72,11 @@ class _Audited:
     """The state of a request whose KV is audited.
 
     Attributes:
-        num_updates: The number of weight updates before it arrived.
-        read: Starts to read the KV of its first tokens.
-        metadata: The metadata of its hand-off.
-        states: Its recurrent states that came from the store or go there.
-        obstacle: Why the metadata or the states could not be read, if so.
+        num_updates: The number of weight updates that had started when the request arrived. A later update voids the audit.
+        read: Called with the request and a token count, to start auditing the KV of that many leading tokens.
+        metadata: The fields that the request's hand-off carries besides KV, by name.
+        states: Copies of the request's recurrent states that were loaded from the store or will be written to it.
+        obstacle: The reason why the metadata or the states could not be read, or an empty string.
     """
 
     order: Order
@@ -91,7 +94,7 @@ def _get_audit(request: Any) -> _Audited | None:
 
 
 def _awaits_digests(request: Any) -> bool:
-    """Return whether the request's KV may be compared with a copy or a source, and has not been read yet."""
+    """Return whether the router wants exact hashes of this request's KV, and the audit has not started to compute them."""
     audited = _get_audit(request)
     return audited is not None and audited.reading is None and _needs_digests(audited.order)
 
@@ -125,7 +128,8 @@ class _Audits:
         params = request.sampling_params.custom_params
         if (order := read_order(params)) is None:
             return
-        # The parameters are copied, because SGLang passes the original on to the next pipeline stage.
+        # Copy the sampling parameters before removing the audit's entry, because SGLang passes the original on to the next
+        # pipeline stage.
         request.sampling_params = copy(request.sampling_params)
         request.sampling_params.custom_params = {name: value for name, value in params.items() if name != PARAM}
         if params[PARAM].get("room") != str(request.bootstrap_room):
@@ -133,7 +137,8 @@ class _Audits:
         if order.action.is_background:
             self._compat.lower_priority(request)
         if order.action in (Action.RECOMPUTE, Action.COLLECT):
-            request.skip_radix_cache_insert = True  # Skipping the radix cache also keeps the request's KV out of the store.
+            # Keep the KV of the audit's own requests out of the radix cache, and thereby also out of the store.
+            request.skip_radix_cache_insert = True
         if order.action is Action.RELOAD:
             self._compat.hide_from_radix_cache(request, order.id)
         if order.action is Action.COLLECT:
@@ -149,9 +154,10 @@ class _Audits:
         request.kvferry_reply = partial(self._finish_reply, order, reading, number)
 
     def _finish_reply(self, order: Order, reading: Reading | None, number: int, request: Any) -> None:
-        """Attach all pipeline stages' audit results to the request that collects them.
+        """Attach all pipeline stages' audit results to ``request``, which the router has sent to fetch them.
 
-        Only the first stage learns which reply is the last, so the others keep their results until those expire.
+        The results may take several such requests. Only the first stage learns when all have been fetched and drops them then.
+        The other stages keep theirs until they expire.
         """
         if not (stages := self._stages.finish(number)):
             return
@@ -175,7 +181,8 @@ class _Audits:
         audited = _get_audit(request)
         if audited is None or audited.reading is not None or not (request.output_ids and request.kv.holds_kv):
             return
-        if self._role.prefills and request.pending_bootstrap:  # SGLang may still discard a prefill whose bootstrap is pending.
+        # Do not audit yet, because SGLang may still discard a prefill whose handshake with the decode side is pending.
+        if self._role.prefills and request.pending_bootstrap:
             return
         self._read(request, len(request.origin_input_ids) + len(request.output_ids) - 1)
 
@@ -238,7 +245,8 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        # The request has moved to another instance, so its KV here now serves only as the source of that move's copy.
+        # A second audit of a request means that its KV was sent to another decode instance. Report all tokens as cached, because
+        # this KV now serves only as the reference for that copy.
         if audited.reading is not None:
             earlier = audited.reading.header
             return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)

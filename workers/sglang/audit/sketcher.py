@@ -1,7 +1,8 @@
-"""Chooses which of a rank's KV an audit digests exactly, and which it projects for comparison with a recomputation.
+"""Chooses which of a rank's KV an audit hashes exactly, and which it reduces to random projections.
 
-Digests cover all that a hand-off or the store copies. Projections leave out a drafter's KV, which depends on sampled tokens.
-Their blocks do not depend on the page size unless that is large.
+The hashes (digests) compare a copy with its source, and cover all that a hand-off or the store copies. The projections compare KV
+with a recomputation. They leave out a draft model's KV, which depends on sampled tokens. They are computed per block of 16
+tokens, or per page if pages are larger.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _NUM_REWRITTEN_DRAFT_ROWS = 16
 
 @dataclass(frozen=True, slots=True)
 class _Span:
-    """Some ``rows`` of a prompt in one layer. They are read from ``copy`` if there is one, and otherwise from the pool."""
+    """A range of a prompt's KV ``rows`` in one layer. They are read from the snapshot ``copy`` if set, else from the KV pool."""
 
     layer: TokenLayer
     rows: range
@@ -59,15 +60,15 @@ class Capture(NamedTuple):
 
 
 class Sketcher:
-    """Reads a prompt's KV from the buffers in ``entries``.
+    """Reads a prompt's KV from SGLang's buffers (``entries``), for an audit to hash and to reduce to random projections.
 
-    ``window`` is the sliding window's length, and ``rank`` is for reports.
+    ``window`` is the sliding window's length in tokens, and ``rank`` labels this rank's results.
 
     Attributes:
-        skipped: The target model's KV that has digests, but no projections.
+        skipped: The names of the target (non-draft) model's buffers that are only hashed, because they cannot be decoded.
 
     Raises:
-        ConfigError: It is unknown where a buffer has a prompt.
+        ConfigError: The audit does not know how to find a prompt's data in one of the buffers.
     """
 
     def __init__(self, entries: Sequence[Entry], geometry: Geometry, window: int, tp_rank: int, rank: int) -> None:
@@ -85,7 +86,8 @@ class Sketcher:
 
         Args:
             is_running: Whether the request goes on to decode.
-            num_locked: Its tokens in the radix cache. The window behind them stays allocated too, and goes to the store.
+            num_locked: The number of the prompt's tokens that the request has locked in the radix cache. The sliding window that
+                ends at that position stays allocated and is written to the store, so the snapshot covers it too.
         """
 
         @cache
@@ -111,7 +113,7 @@ class Sketcher:
         return Capture(prompt, (), copy_states(prompt, self._stored_states), is_arrival)
 
     def list_rows(self, capture: Capture) -> Iterator[Rows]:
-        """Yield the rows of each layer and state that get exact digests."""
+        """Yield the KV and state data in the snapshot ``capture`` that the audit hashes exactly, layer by layer."""
         for span in capture.spans:
             layer = span.layer
             yield Rows(
@@ -143,7 +145,7 @@ class Sketcher:
             )
 
     def list_pages(self, capture: Capture) -> Iterator[Pages]:
-        """Yield the sampled blocks of each layer and state that get random projections."""
+        """Yield a sample of each layer's KV blocks, and the recurrent states, for the audit to compare with a recomputation."""
         prompt = capture.prompt
         seed = derive_seed(prompt.tokens)
         for span in capture.spans:
@@ -157,7 +159,7 @@ class Sketcher:
                 yield Pages(state.layer, (state.name,), first_head, self.block_tokens, blocks, values.numel(), read)
 
     def sketch(self, prompt: Prompt) -> Iterator[Part]:
-        """Yield all projections at once. This waits for the device."""
+        """Compute and yield the random projections of a prompt's KV for all layers, blocking on the device for each."""
         for each in self.list_pages(self.capture(prompt, is_running=False)):
             values = project(each.read(0, len(each.blocks)))[:, :, 0].cpu().numpy()
             yield Part(each.layer, each.tensors[0], self.rank, each.first_head, each.block_tokens, each.blocks, values)
@@ -185,7 +187,7 @@ class Sketcher:
 
 
 def _select_volatile(layer: TokenLayer, rows: range) -> range:
-    """Return the last of ``rows``, which a request frees or overwrites while it decodes."""
+    """Return the trailing part of a layer's KV ``rows``, possibly all or none, that decoding may free or overwrite."""
     if layer.address.is_window or layer.address.is_ring:
         return rows
     return rows[-_NUM_REWRITTEN_DRAFT_ROWS:] if layer.is_draft else range(0)

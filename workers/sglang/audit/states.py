@@ -1,4 +1,4 @@
-"""Copies a prompt's states before its next step overwrites them, with one kernel for all layers that share a tensor."""
+"""Snapshots a request's recurrent states for an audit before the next step overwrites them, with one kernel per shared tensor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvferry.workers.sglang.audit.layers import Prompt, StateLayer
 
 
 class StateStack:
-    """Consecutive layers, and one view ``[layers, items, ...]`` of their arrays."""
+    """The state buffers of consecutive layers, viewed as one tensor ``[layers, slots, ...]`` so that one kernel can copy them."""
 
     def __init__(self, layers: Sequence[StateLayer], array: torch.Tensor) -> None:
         self.layers = layers
@@ -23,7 +23,7 @@ class StateStack:
         self._spare: deque[Bytes] = deque(maxlen=1)
 
     def copy(self, items: torch.Tensor) -> torch.Tensor:
-        """Return a copy of some items of all layers.
+        """Return a copy of the state slots with the indices ``items``, for all layers of the stack.
 
         On a CPU, this reuses the memory of a copy that has been freed, as torch itself does on a GPU. The page faults of new
         memory would take twice as long as the copy.
@@ -35,7 +35,9 @@ class StateStack:
         memory = self._spare.pop() if self._spare else None
         if memory is None or len(memory) < nbytes:
             memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu").numpy()
-        lent = memory[:nbytes]  # Torch keeps this view alive for as long as any tensor uses its memory.
+        # torch keeps this view alive while any tensor uses its memory, so the view's finalizer shows when the memory can be
+        # reused.
+        lent = memory[:nbytes]
         weakref.finalize(lent, self._spare.append, memory)
         target = torch.from_numpy(lent).view(self.array.dtype).view(shape)
         return torch.index_select(self.array, 1, items, out=target)

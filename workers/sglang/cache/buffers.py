@@ -40,8 +40,8 @@ class Origin(NamedTuple):
 class Slicing(NamedTuple):
     """How tensor parallelism slices a recurrent state.
 
-    A rank has ``num_rows`` rows of ``size`` channels. ``sections`` has the whole model's channel count for each section that is
-    sharded separately.
+    One rank's state has the shape ``[num_rows, size, ...]``, where ``size`` counts its channels. The channel axis may concatenate
+    sections that are sharded separately. ``sections`` has the unsharded channel count of each.
     """
 
     size: int | None = None
@@ -52,7 +52,8 @@ class Slicing(NamedTuple):
 class Buffer(NamedTuple):
     """One buffer that SGLang registers for hand-offs, viewed as bytes ``[items, item_bytes]``.
 
-    ``layer`` is its layer's index in the whole target model, or None if that is unknown.
+    An item is SGLang's unit of transfer, such as a KV page or one request's state. ``layer`` is the model-wide index of the
+    buffer's layer in the target (non-draft) model, or None if that is unknown.
     """
 
     items: torch.Tensor
@@ -68,7 +69,7 @@ class Buffer(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """Buffers that share a request's indices. ``kind`` is "kv" or a value of SGLang's ``StateType``."""
+    """A set of SGLang's buffers in which a request uses the same page or slot indices. ``kind`` is "kv" or a ``StateType``."""
 
     kind: str
     buffers: list[Buffer]
@@ -83,13 +84,14 @@ def list_entries(args: Any, targets: Sequence[Any], drafts: Sequence[Any]) -> li
         ConfigError: A buffer is in none of those objects.
     """
     origins = [*_walk(targets, (), "", 0, False, set(map(id, drafts))), *_walk(drafts, (), "", 0, True, set(map(id, targets)))]
-    # Smaller tensors come first. A layer's view identifies its layer, unlike a whole allocation that starts at the same address.
+    # Sort smaller tensors first, so that a per-layer view is preferred to a whole allocation at the same address. Only the view
+    # reveals which layer a buffer belongs to.
     origins.sort(key=lambda each: each.tensor.nbytes)
     starts = np.array([each.tensor.data_ptr() for each in origins], np.uint64)
 
     def list_buffers(*columns: Sequence[Any]) -> Iterator[Buffer]:
         for index, (address, size, item_size, layer, *slicing) in enumerate(zip_longest(*columns)):
-            if size and item_size:  # SGLang lists the layers that share another's buffer with a size of 0.
+            if size and item_size:  # Skip buffers of size 0, which SGLang lists for layers that reuse another layer's KV.
                 items, origin = _find(origins, starts, address, size // item_size, item_size)
                 yield Buffer(items, origin, _find_layer(origin, index) if layer is None else layer, Slicing(*slicing))
 
@@ -101,7 +103,10 @@ def list_entries(args: Any, targets: Sequence[Any], drafts: Sequence[Any]) -> li
 
 
 def _find(origins: Sequence[Origin], starts: Any, address: int, num_items: int, item_size: int) -> tuple[torch.Tensor, Origin]:
-    """Return a buffer's items, and the tensor that starts nearest before it and contains it."""
+    """Find the tensor that contains the buffer at ``address``, preferring the one that starts closest to it.
+
+    Returns the buffer as bytes ``[num_items, item_size]``, and the tensor's entry in ``origins``.
+    """
     candidates = np.flatnonzero(starts <= np.uint64(address))
     for index in candidates[np.argsort(np.uint64(address) - starts[candidates], kind="stable")]:
         tensor = origins[index].tensor
@@ -133,8 +138,8 @@ def _find_layer(origin: Origin, index: int) -> int | None:
 def _find_compressed_layer(origin: Origin) -> int | None:
     """Infer the model layer of a DeepSeek V4 buffer.
 
-    That model's pool lists some buffers by compression ratio, some by layer of this pipeline stage, and those of its compressors
-    by layer of the model.
+    A buffer's position in SGLang's list counts one of three things: the layers with the same compression ratio, the layers of
+    this pipeline stage or, for compressor states, all layers of the model.
     """
     pool = origin.pool
     holder = origin.holders[-1]

@@ -1,4 +1,4 @@
-"""Describes SGLang's buffers as cache groups: its KV pages, and then each kind of additional state.
+"""Describes SGLang's buffers as *cache groups*, sets of arrays that share a block table: one for KV, one per kind of state.
 
 A buffer whose sharding is not known here is handed off only between equal tensor-parallel sizes.
 """
@@ -25,7 +25,7 @@ H = TypeVar("H", bound=Hashable)
 
 
 class State(Enum):
-    """How a kind of buffer is indexed and sharded. By default, it has one item per index and is sharded like the KV."""
+    """How a kind of SGLang buffer is indexed and sharded. ``PAGES`` is the ordinary case, which is treated like KV pages."""
 
     PAGES = auto()
     WINDOW = auto()
@@ -63,18 +63,21 @@ class Geometry(NamedTuple):
 
 
 class Groups:
-    """The cache groups that a rank registers for the buffers in ``entries``. ``gather`` is an all-gather over pipeline stages.
+    """Arranges SGLang's buffers (``entries``) for hand-offs into cache groups, which are sets of arrays with one block table.
+
+    ``gather`` is an all-gather over the pipeline stages.
 
     Groups and arrays are sorted by names that do not depend on the stage, so they have the same order at every pipeline size.
 
     Attributes:
-        num_shards: The most shards that any array has, or 0 if the sharding of one is unknown.
-        rewrites_prefix: Whether a request's blocks include those of the prefix that the decode side has cached.
+        num_shards: The largest number of tensor-parallel shards, such as KV heads, in any array. It is 0 if the sharding of any
+            array is unknown.
+        rewrites_prefix: Whether a hand-off also writes blocks of the prefix that the decode side has already cached.
         has_only_attention: Whether all groups are plain K and V, of full attention or a sliding window.
-        dtypes: Names the types of each entry's values in all stages. The arrays are bytes, so their shapes do not tell those.
+        dtypes: A string that lists the buffers' dtypes on all stages. Peers compare it, because the arrays are raw bytes.
 
     Raises:
-        ConfigError: A state type is unknown, or with several stages the layer of a buffer.
+        ConfigError: A state type is unknown, or a buffer's layer is unknown under pipeline parallelism.
     """
 
     def __init__(self, entries: Sequence[Entry], geometry: Geometry, gather: Callable[[Any], list[Any]]) -> None:
@@ -116,13 +119,13 @@ class Groups:
 
 
 def describe_arrays(entry: Entry, geometry: Geometry) -> list[CacheArray]:
-    """Return the bytes of each buffer, and how the ranks share them. Raises ConfigError if the state type is unknown."""
+    """Return a byte view of each buffer in ``entry``, with its TP sharding. Raises ConfigError for an unknown state type."""
     if (state := STATES.get(entry.kind)) is None:
         raise ConfigError(f"the kvferry transfer backend does not support {entry.kind} state", hint="Upgrade kvferry.")
     if state is State.RECURRENT:
         has_sections = any(each.slicing.sections for each in entry.buffers)
         return [_shard_recurrent(each, geometry.tp_size, has_sections) for each in entry.buffers]
-    # A paged draft ring holds only this rank's heads, so it is not replicated.
+    # In paged form, the draft model's circular KV buffer holds only this rank's heads, so it must not be marked as replicated.
     if entry.kind == "draft_ring" and geometry.has_paged_ring:
         return [CacheArray(each.items) for each in entry.buffers]
     return [_shard(state, each, geometry) for each in entry.buffers]
@@ -153,7 +156,8 @@ def _shard(state: State, buffer: Buffer, geometry: Geometry) -> CacheArray:
         return CacheArray(items)
     num_held = tensor.shape[1]
     num_heads = tensor.shape[1] * geometry.tp_size
-    if num_held == 1 and geometry.tp_size > 1:  # A rank's only KV head may be replicated on other ranks.
+    # A rank with a single KV head may share it with other ranks, so take the total head count from the model instead.
+    if num_held == 1 and geometry.tp_size > 1:
         num_heads = geometry.num_window_heads if state is State.WINDOW else geometry.num_heads
         if buffer.origin.is_draft or geometry.tp_size % num_heads:
             return CacheArray(items)
@@ -166,7 +170,10 @@ def _name_arrays(entry: Entry, geometry: Geometry) -> dict[tuple[tuple[bool, int
 
 
 def _name_dtype(kind: str, buffer: Buffer) -> str:
-    """Return a name such as "mamba temporal float32". Each tensor of a recurrent state has a dtype setting of its own."""
+    """Return a label of a buffer's kind and dtype, such as "mamba temporal float32", for the hand-off's compatibility check.
+
+    For a recurrent state it includes the tensor's name, because each such tensor has its own dtype setting.
+    """
     owner = f"draft {kind}" if buffer.origin.is_draft else kind
     field = f" {buffer.origin.field}" if STATES[kind] is State.RECURRENT else ""
     return f"{owner}{field} {str(buffer.dtype).removeprefix('torch.')}"

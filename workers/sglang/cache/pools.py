@@ -1,4 +1,7 @@
-"""Views the KV pools of a scheduler's prefill bootstrap queue or decode preallocation queue. ``args`` are its ``KVArgs``."""
+"""Creates tensor views of an SGLang scheduler's KV pools, and checks that hand-offs support its configuration.
+
+Throughout, ``queue`` is SGLang's prefill bootstrap queue or decode preallocation queue, and ``args`` is that queue's ``KVArgs``.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ __all__ = ["check_options", "check_stages", "view_entries", "view_layers"]
 def view_layers(queue: Any, args: Any) -> list[list[Any]]:
     """Return each layer's K and V, or its latent, as ``[pages, page_size, heads, head_dim]``. A draft model's layers come last.
 
-    The result is empty if the model has other state, or if its layers differ.
+    The result is empty if the model has state besides KV, such as Mamba's, or if its layers differ in shape or dtype.
     """
     pools = [pool for pool in (queue.token_to_kv_pool, queue.draft_token_to_kv_pool) if pool is not None]
     layers = [] if args.state_types else [layer for pool in pools for layer in _view(pool)]
@@ -74,7 +77,8 @@ def check_options(queue: Any) -> None:
     scheduler = queue.scheduler
     features = {
         "decode context parallelism": parallel.attn_dcp_size > 1,
-        # With any of the next four options, ranks look like replicas but hold different pages, layers or states.
+        # The next four options are unsupported, because they make ranks that hand-offs treat as replicas hold different KV or
+        # states.
         "--cp-kv-layout": parallel.cp_kv_layout is not None,
         "--enable-dsa-cache-layer-split": parallel.enable_dsa_cache_layer_split,
         "context parallelism with linear attention": parallel.enable_cp_tp_group_sharing,

@@ -1,6 +1,7 @@
 """Every import of SGLang, and the patches of its schedulers.
 
-Start with ``needs``, which lists the names that each feature uses. Check them before importing that feature's modules.
+Start with ``needs``, which lists the SGLang classes, functions and attributes that each feature uses. Check that they exist
+before importing that feature's modules.
 
 - ``hooks`` serves the plugin in every process.
 - ``disaggregation`` and ``early_sends`` serve hand-offs, and ``storage`` serves HiCache.

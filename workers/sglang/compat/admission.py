@@ -1,4 +1,4 @@
-"""Admits or refuses the requests that move to a decode scheduler, by the room in its KV pool and its batch."""
+"""Admits or refuses running requests that move here from another decode instance, by the room in the KV pool and the batch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from kvferry.workers.sglang.compat import needs
 
 
 def install(queue: Any) -> None:
-    """Make a ``DecodePreallocQueue``'s scheduler check that moving requests fit. All its TP ranks reach the same result."""
+    """Make a decode scheduler refuse requests that move here from another instance if they do not fit its KV pool or batch.
+
+    ``queue`` is its ``DecodePreallocQueue``. All its TP ranks reach the same decision.
+    """
     if not check_needs(OptionalFeature.MOVE_ADMISSION, needs.ROOM):
         return
     if queue.pp_size > 1:
@@ -22,7 +25,7 @@ def install(queue: Any) -> None:
 
 
 def admit(scheduler: Any, rid: str, num_tokens: int) -> bool:
-    """Return whether a moving request may be queued."""
+    """Return whether the scheduler has room for a request of ``num_tokens`` that is moving here from another instance."""
     check = getattr(scheduler, "kvferry_admit", None)
     return check is None or bool(check(rid, num_tokens))
 
@@ -34,7 +37,7 @@ def _admit(room: Room, queue: Any, rid: str, num_tokens: int) -> bool:
     ids = {each.rid for each in (*unallocated, *allocated) if not each.finished()}
     _, usage = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
     num_free = (1 - usage) * scheduler.max_total_num_tokens - sum(map(_count_tokens, unallocated))
-    # SGLang reserves decode tokens for each request, and would make the new one wait until they are free.
+    # Subtract the KV slots that SGLang reserves for each request's decoding. Without room for them, the new request would wait.
     num_free -= queue.num_reserved_decode_tokens * (len(ids) + 1)
     return room.admit(rid, num_tokens, Occupancy(ids, scheduler.get_max_running_requests(), num_free))
 

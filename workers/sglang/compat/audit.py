@@ -43,7 +43,7 @@ _SETTINGS = (
 def observe_prompts(
     scheduler: Any, role: Role, on_queued: Callable[[Any], None], on_complete: Callable[[Iterable[Any]], None]
 ) -> None:
-    """Call ``on_queued`` before a request is queued, and ``on_complete`` with requests whose prompts may now be complete."""
+    """Call ``on_queued`` before a request is queued, and ``on_complete`` with requests whose prompt KV may now be complete."""
 
     def enqueue(original: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
         on_queued(req)
@@ -70,19 +70,22 @@ def observe_prompts(
 
 
 def hide_from_radix_cache(request: Any, name: str) -> None:
-    """Give a request a branch of its own in the radix cache, but the usual keys in the store. All ranks pass the same name."""
+    """Make a request miss the radix cache but keep its usual store keys, so that its KV is loaded from the store.
+
+    The request gets an ``extra_key`` that is derived from ``name``, which must be the same on all ranks.
+    """
     if not request.extra_key:
         request.extra_key = _HIDING_LABEL + hashlib.sha256(ascii(name).encode()).hexdigest()[:32]
 
 
 def lower_priority(request: Any) -> None:
-    """Put a request behind all others. Without priority scheduling, SGLang may refuse a request that has a priority."""
+    """Give a request the lowest priority, but only under priority scheduling, because SGLang may otherwise refuse it."""
     if (schedule := get_schedule()).enable_priority_scheduling:
         request.priority = sys.maxsize if schedule.schedule_low_priority_values_first else -sys.maxsize
 
 
 def gather(scheduler: Any, value: T) -> list[T]:
-    """Return the values of all ranks that serve the same requests. They must call this together."""
+    """All-gather ``value`` over the scheduler's attention TP ranks, which must all call this together."""
     values = [value] * get_world_size(scheduler.attn_tp_cpu_group)
     if len(values) > 1:
         all_gather_object(values, value, group=scheduler.attn_tp_cpu_group)
@@ -103,19 +106,25 @@ class StageGather(Generic[T]):
         self._sends: deque[Any] = deque(maxlen=_MAX_GATHERS)
 
     def start(self, value: T) -> int:
-        """Contribute to the next gather, and return its number. All stages must start the same ones."""
+        """Contribute this pipeline stage's ``value`` to a new gather, and return the gather's sequence number.
+
+        All stages must start the same gathers in the same order.
+        """
         number = self._num_started
         self._num_started = self._num_started + 1
         if self._group.rank_in_group:
             self._sends.append(self._group.send_object(value, 0, async_send=True, tag=_TAG))
         else:
             self._values[number] = [value]
-            # A gather this old was never finished, because its request was aborted.
+            # Drop the gather from _MAX_GATHERS calls ago. If it is still here, its request was aborted and will never finish it.
             self._values.pop(number - _MAX_GATHERS, None)
         return number
 
     def finish(self, number: int) -> list[T]:
-        """Return the values on the first stage, and nothing on the others. All stages must have started this gather."""
+        """Return all pipeline stages' values of gather ``number`` on the first stage, and an empty list on the others.
+
+        All stages must have started this gather.
+        """
         while number in self._values and self._num_received <= number:
             later = [self._group.recv_object(stage, tag=_TAG) for stage in range(1, self._group.world_size)]
             self._values.get(self._num_received, []).extend(later)
@@ -135,12 +144,15 @@ def locate_prompt(scheduler: Any, request: Any, num_tokens: int | None = None) -
 
 
 def has_sent_other_pages(scheduler: Any, request: Any) -> bool:
-    """Return whether the radix cache has replaced pages that a pipeline stage may have sent already."""
+    """Return whether the radix cache has swapped some of a request's pages for cached ones after they may have been sent.
+
+    This happens with pipeline parallelism. The pages that an audit reads are then not those that the decode side received.
+    """
     return request in getattr(scheduler, "disagg_prefill_deferred_frees", ())
 
 
 def describe_precision(scheduler: Any) -> dict[str, str]:
-    """Return the dtypes and quantization that SGLang has chosen where :func:`describe_settings` may say "auto"."""
+    """Return the model dtype, KV cache dtype and quantization that are in effect, with any "auto" setting resolved."""
     model = scheduler.model_config
     cache_dtype = getattr(scheduler.token_to_kv_pool_allocator.get_kvcache(), "dtype", None)
     chosen = {"dtype": model.dtype, "kv_cache_dtype": cache_dtype, "quantization": model.quantization}
@@ -152,7 +164,7 @@ def get_chunk_tokens() -> int:
 
 
 def describe_settings() -> dict[str, str]:
-    """Return the server settings that affect KV. None of them can hold a path, an address or a secret."""
+    """Return the server settings that affect KV, for audit reports. They are safe to share: none is a path, address or secret."""
     args = get_server_args()
     settings = {name: str(value) for name in _SETTINGS.split() if (value := getattr(args, name, None)) is not None}
     has_store = "KvferryStorage" in str(getattr(args, "hicache_storage_backend_extra_config", ""))

@@ -25,7 +25,8 @@ def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None
         callback(req, req.metadata_buffer_index)
 
     def commit(original: Callable[..., None], /, decode_req: Any) -> None:
-        # A resumed request uses none of the hand-off's metadata, and a move sends none.
+        # A request that arrives with output is resuming, and its hand-off metadata is not audited. It ignores the metadata, and
+        # gets none at all if its KV comes from another decode instance.
         is_resumed = bool(decode_req.req.output_ids)
         original(decode_req)
         if not is_resumed:
@@ -40,7 +41,7 @@ def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None
 def read_metadata(queue: Any, request: Any, index: int) -> dict[str, bytes]:
     """Return the fields of a hand-off's metadata that the request uses, apart from its first token.
 
-    Other transfer backends may not send the unused fields.
+    The audit must not compare unused fields, because transfer backends other than kvferry may not send them.
     """
     buffers = queue.metadata_buffers
     rows = {"token counts": [buffers.cached_tokens[index]]}
@@ -65,7 +66,8 @@ def observe_stored_states(
 ) -> None:
     """Call ``callback(request, num_tokens, slot, is_arrival)`` for each recurrent state that a prefill caches or has loaded.
 
-    It runs on the stream of the forward pass, behind whatever writes the slot.
+    ``is_arrival`` is true for a state that was loaded from the store. The callback runs on the forward pass's device stream,
+    after the work that writes the state's slot.
     """
     from sglang.srt.mem_cache.kv.decl import STATE_PART
     from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
@@ -73,7 +75,8 @@ def observe_stored_states(
     tree = scheduler.tree_cache
     runner = scheduler.tp_worker.model_runner
     is_quantized = scheduler.token_to_kv_pool_allocator.state.ckpt_pool is not None
-    # Stored states cannot be observed with this kind of cache, so the audit will report them as not compared.
+    # Recurrent states cannot be observed if their checkpoints are quantized or the radix cache has no tree_core. The audit then
+    # reports them as not compared.
     if is_quantized or not hasattr(tree, "tree_core"):
         return
     has_two_streams = scheduler.device != "cpu" and (get_schedule().launches_before_result or get_parallel().pp_size > 1)

@@ -17,7 +17,8 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 
-# Only these messages let an audit keep holding pages. Any other may need an idle scheduler, as a flush or a weight update does.
+# The class name prefixes of scheduler messages during which audits may keep finished requests' pages. Any other message makes
+# them finish and free the pages, because it may need an idle scheduler, as a cache flush or weight update does.
 _ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
 _FREED = "the instance needed the request's memory before the audit had read it"
 
@@ -43,8 +44,8 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # SGLang reports KV as leaked unless its request is in a list that it knows. Use the one meant for HiSparse, with which
-        # audits never run.
+        # SGLang reports KV as leaked unless its request is in one of the scheduler's lists. Finished requests that an audit still
+        # reads therefore go into HiSparse's list, which is unused because audits never run with HiSparse.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)
@@ -85,7 +86,9 @@ class Holds:
             move([req], self._held)
 
     def _retract(self, original: Callable[..., Any], /, req: Any, **options: Any) -> Any:
-        self._end(req)  # Finishing the audit's read may block here, because a retraction waits for a copy of all this KV anyway.
+        # Finish the audit before the request is preempted. Blocking is acceptable, because SGLang waits for a copy of all its KV
+        # anyway.
+        self._end(req)
         return original(req, **options)
 
     def _free_memory(self, batch: Any) -> None:

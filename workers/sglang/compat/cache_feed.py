@@ -1,8 +1,8 @@
-"""Connects a :class:`FeedLog` to the radix tree of each data-parallel rank's scheduler, and to every API server.
+"""Carries changes of each data-parallel rank's radix cache from its scheduler to the API servers, which stream them to routers.
 
-An API server's request for updates is an *order*. Orders and updates travel in ``AbortReq``, which SGLang carries in both
-directions, also between hosts. An order reaches every scheduler, so it is for many updates, which the scheduler then sends at the
-stream's interval.
+The scheduler records the changes in a :class:`FeedLog`. An API server's request for updates is an *order*. Orders and updates are
+wrapped in ``AbortReq``, which SGLang carries in both directions, also between hosts. SGLang broadcasts an order to every
+scheduler, so one order asks for many updates, which the scheduler sends at the interval that the order states.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import has_more
 
-# This prefix of an abort's message marks kvferry's own messages. Clients can choose an abort's ID, but not its message.
+# kvferry sends its messages as AbortReq objects whose abort_message has this prefix. Clients cannot forge one, because they can
+# choose only an abort's request ID.
 _MARK = "kvferry-cache:"
 _UPDATES_PER_ORDER = 64
 
 
 def is_reporting_rank() -> bool:
     """Return whether this is the one scheduler of its data-parallel rank that would publish KV events."""
-    # Without disaggregation, no cache feed would consume the events.
+    # kvferry forwards KV events to routers only in prefill/decode mode, so nothing would consume them otherwise.
     is_disaggregated = get_disagg().disaggregation_mode != "null"
     return is_disaggregated and bool(is_kv_publisher_rank("{}"))
 
@@ -85,13 +86,17 @@ class _Order:
 
 
 class SchedulerFeed:
-    """Removes the requests for cache updates from a scheduler's inputs, and serves those for its data-parallel rank."""
+    """Sends radix cache changes to the API servers that subscribe to this scheduler's data-parallel rank.
+
+    Subscriptions arrive among the scheduler's input messages, and are removed before SGLang handles those.
+    """
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self._rank: int | None = None
         self._log = FeedLog(has_copies=False)
-        # These subscriptions wait for their interval to pass. All others wait in the FeedLog for a change.
+        # The subscriptions whose next update is not due yet. Once due, they move to the FeedLog, and wait there for a cache
+        # change.
         self._resting: list[_Order] = []
         intercept(scheduler, "process_input_requests", self._process)
         if is_reporting_rank():
@@ -102,9 +107,10 @@ class SchedulerFeed:
             self._prepare_hashing()
 
     def _prepare_hashing(self) -> None:
-        """Compile SGLang's hash extension now, and turn the feed off if that fails.
+        """Compile SGLang's native hash extension now, and stop reporting the cache to routers if that fails.
 
-        The Python radix tree, unlike the default one in Rust, would compile it for its first KV event, and crash without it.
+        SGLang's Python radix tree would otherwise compile it at the first KV event, and a failure would crash the scheduler. The
+        default Rust tree does not need it.
         """
         cache = self._scheduler.tree_cache
         recorder: Any = getattr(getattr(cache, "tree_core", cache), "kv_events", None)

@@ -34,8 +34,8 @@ class _ObservedWire:
 def add_token_ids() -> None:
     """Make SGLang's chat streams include token IDs when a router requests them. Repeated calls do nothing.
 
-    A stream gets no IDs if it has a model's own event format, or stop strings from its chat template, which SGLang drops when the
-    prompt is given as token IDs.
+    A router uses the IDs to continue a failed stream elsewhere. A stream gets none if it has a model-specific event format. It
+    also gets none if its chat template adds stop strings, which would be lost when the prompt is resent as token IDs.
     """
     original = OpenAIServingChat._generate_chat_stream
 

@@ -45,7 +45,7 @@ __all__ = [
 
 
 class StageStates:
-    """Keeps the first pipeline stage informed of the senders' states, because SGLang polls no other stage. Thread-safe."""
+    """Reports each KV sender's ``KVPoll`` state to the first pipeline stage, the only one that SGLang polls. Thread-safe."""
 
     def __init__(self, parallel: Any) -> None:
         from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
@@ -73,8 +73,11 @@ class StageStates:
 
 
 def list_tail_slots(payload: list[int]) -> Any:
-    """Return the live slots of a sparse-attention tail in token order, numbered across all requests' rings."""
-    # The import is local, because only models with a sparse-attention tail need it.
+    """Return the slots that hold a request's latest sparse-attention tokens (SGLang's DSA tail), in token order.
+
+    Each request keeps those tokens in a circular buffer. The slot numbers index the concatenation of all these buffers.
+    """
+    # Import here, so that only models with SGLang's dsa_tail state depend on this function existing.
     from sglang.srt.disaggregation.utils import dsa_tail_slot_rows
 
     return dsa_tail_slot_rows(payload)[0]
@@ -92,10 +95,10 @@ def observe_transfers(queue: Any, role: Role, callback: Callable[[object, Any], 
 
 
 def defer_releases(queue: Any) -> None:
-    """Have a decode scheduler keep a failed request's pages until ``is_abort_release_safe`` holds on all its ranks.
+    """Make a decode scheduler keep a failed request's pages until no transfer can write them on any of its ranks.
 
-    SGLang's deferred release does that, but can be turned off, frees the pages after 30 s anyway, and stops during a pause,
-    where it would keep a weight update from flushing the cache.
+    This forces SGLang's deferred KV release on, and removes its 30 s timeout. It also keeps that mechanism running while the
+    engine is paused, because pages that stay held would keep a weight update from flushing the cache.
     """
     transfers = queue.transfer_queue
     transfers.enable_deferred_kv_release = True
@@ -113,11 +116,12 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
 
     ``is_quiescent(room)`` says whether this rank's transfers for a bootstrap room have stopped.
 
-    SGLang lets each stage decide alone, after which they would admit different requests. Here the held rooms travel with its
-    consensus on finished transfers, which passes through all stages twice: to collect their votes, and to apply the result.
+    SGLang lets each stage decide alone, after which they would admit different requests. This patch adds the bootstrap rooms of
+    failed requests to SGLang's consensus message on finished transfers, which passes through all stages twice: to collect their
+    votes, and to apply the result.
 
     Returns:
-        The rooms that this stage may release at the moment.
+        A live set of the bootstrap rooms whose pages this stage may free now.
     """
     scheduler = queue.scheduler
     transfers = queue.transfer_queue

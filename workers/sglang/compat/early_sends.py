@@ -15,7 +15,10 @@ from kvferry.workers.engine_check import intercept
 
 
 def send_loaded_prefixes(scheduler: Any) -> None:
-    """Send prefixes that HiCache is still loading ahead of the forward pass. Each sender waits for its ``load_events`` first."""
+    """Patch a prefill scheduler to start sending a cached prefix before the forward pass, even if HiCache is still loading it.
+
+    The sender waits for the device events of the HiCache loads before it copies the pages.
+    """
     intercept(scheduler, "maybe_send_cached_prefix", partial(_send_prefix, scheduler))
 
 
@@ -35,7 +38,9 @@ def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_s
         send(req, allow_send=allow_send)
         return
     host_hit_length = req.host_hit_length
-    req.host_hit_length = 0  # SGLang would leave the tokens that hit in host memory out of the early send.
+    # Hide the host-memory hit for this call, or SGLang would leave those tokens out of the prefix that it sends before the
+    # forward pass.
+    req.host_hit_length = 0
     sender.load_events = events
     try:
         send(req, allow_send=True)

@@ -73,9 +73,10 @@ def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
 
 
 def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]) -> None:
-    """With ``backend``, call ``check(input_ids, vocab_size)`` for each prompt without media, whose placeholders have any ID.
+    """If the server uses the transfer backend ``backend``, call ``check(input_ids, vocab_size)`` for each text-only prompt.
 
-    The IDs are converted to an array once, for both the check and SGLang, whose own conversion is several times slower.
+    Prompts with media are skipped, because their placeholder tokens may lie outside the vocabulary. The IDs are converted to an
+    array once, for both the check and SGLang, whose own conversion is several times slower.
     """
 
     def create(
@@ -93,7 +94,8 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
         if _uses(backend) and input_ids and not has_media:
             from kvferry.workers.resume.computation import pack_prompt
 
-            with suppress(OverflowError):  # A token ID that overflows the array is reported by the vocabulary check.
+            # An ID too large for the array's type can be ignored here, as check() rejects it below.
+            with suppress(OverflowError):
                 input_ids = pack_prompt(input_ids)
             check(input_ids, manager.model_config.vocab_size)
         return original(manager, obj, input_text, input_ids, input_embeds, mm_inputs, *args, **kwargs)
@@ -102,9 +104,10 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
 
 
 def stream_first_token_at_once(backend: str, is_supported: Callable[[], bool]) -> None:
-    """With ``backend``, have a decode instance stream the prefill's token when the KV arrives, unless the operator has chosen.
+    """Make a decode instance stream the first token as soon as the KV arrives, instead of after its first decode step.
 
-    By default SGLang holds that token back for a decode step.
+    This applies only if the server uses the transfer backend ``backend``, and the operator has not set SGLang's option
+    ``disaggregation_decode_first_token_stream``.
     """
 
     def set_default(server_args: Any) -> None:
@@ -120,7 +123,10 @@ def stream_first_token_at_once(backend: str, is_supported: Callable[[], bool]) -
 
 
 def record_kv_events(backend: str, is_wanted: Callable[[], bool]) -> None:
-    """With ``backend``, have a scheduler's radix tree record KV events if ``is_wanted()``, even if SGLang publishes none."""
+    """Make a scheduler's radix tree record KV events, even if SGLang is not configured to publish them.
+
+    This applies only if the server uses the transfer backend ``backend`` and ``is_wanted()`` is true.
+    """
 
     def build(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if _uses(backend) and is_wanted():
@@ -131,7 +137,10 @@ def record_kv_events(backend: str, is_wanted: Callable[[], bool]) -> None:
 
 
 def set_disconnect_interval(backend: str, seconds: float) -> None:
-    """With ``backend``, check every ``seconds`` whether a request's client has left, unless the operator has set an interval."""
+    """Make SGLang check every ``seconds`` whether a request's client has disconnected.
+
+    This applies only if the server uses the transfer backend ``backend`` and SGLANG_REQUEST_STATE_WAIT_TIMEOUT is not set.
+    """
 
     def configure(_: None, *__: object, **___: object) -> None:
         from sglang.srt.managers import tokenizer_manager
@@ -143,7 +152,7 @@ def set_disconnect_interval(backend: str, seconds: float) -> None:
 
 
 def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
-    """If the server uses ``backend``, call ``start`` in each process that serves HTTP, and not in the schedulers."""
+    """If the server uses the transfer backend ``backend``, call ``start`` in each HTTP process, but not in the schedulers."""
     observe_tokenizer_manager(backend, lambda _: start())
 
 
@@ -167,9 +176,9 @@ def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> 
 
 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
-    """If the server uses ``backend``, add fields to each ``/model_info`` response.
+    """If the server uses the transfer backend ``backend``, add the fields that ``describe`` returns to ``/model_info``.
 
-    ``describe`` gets the current serving settings.
+    ``describe`` is called for each response, with SGLang's current serving settings.
     """
 
     def extend(fields: dict[str, Any], *_: object, **__: object) -> dict[str, Any]:

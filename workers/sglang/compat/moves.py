@@ -1,7 +1,8 @@
-"""The patches with which a decode instance offers the KV of a running request, and with which another receives it.
+"""The SGLang patches with which a running request's KV moves from one decode instance to another.
 
-SGLang has no message for plug-ins. So the API server's request for an offer, called an order, and the scheduler's answer are
-``AbortReq`` objects that match no request, and that are taken out before SGLang handles them.
+The source's API server sends its schedulers an *order* to make the KV available, and they answer with an *offer*, which says
+where to fetch it. SGLang has no message type for plugins. Both are therefore ``AbortReq`` objects that match no request, and are
+removed before SGLang handles them.
 """
 
 from __future__ import annotations
@@ -37,26 +38,30 @@ __all__ = [
     "send_order",
 ]
 
-# This prefix of an abort's message marks kvferry's own messages. Clients can choose an abort's ID, but not its message.
+# kvferry sends its messages as AbortReq objects whose abort_message has this prefix. Clients cannot forge one, because they can
+# choose only an abort's request ID.
 _MARK = "kvferry-offer:"
 _MAX_WAITS = 64
 
 
-# --- the API server -------------------------------------------------------------------------------------------------------
+# --- Code for the API server of the instance that a running request leaves ---
 
 
 def send_order(manager: Any, name: str, rid: str) -> None:
-    """Ask the schedulers to offer the KV of the request ``rid`` as the hand-off ``name``."""
+    """Ask the schedulers to make the KV of the running request ``rid`` available to another instance, as hand-off ``name``."""
     manager._dispatch_to_scheduler(AbortReq(rid=name, abort_message=_MARK + rid))
 
 
 def send_withdrawal(manager: Any, name: str) -> None:
-    """Ask the schedulers to end the offer ``name``, or not to make it. An empty request ID marks the message as a withdrawal."""
+    """Ask the schedulers to cancel the hand-off ``name`` of a running request's KV, whether or not they have started it.
+
+    The message is the one that starts such a hand-off, but with an empty request ID.
+    """
     send_order(manager, name, "")
 
 
 def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
-    """Call ``callback(name, answer)`` whenever a scheduler replies to a request to offer KV."""
+    """Call ``callback(hand-off name, JSON reply)`` when a scheduler answers a call to make a running request's KV available."""
 
     def dispatch(original: Callable[[Any], Any], /, message: Any) -> Any:
         text = _read(message)
@@ -65,7 +70,7 @@ def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
     intercept(manager, "_result_dispatcher", dispatch)
 
 
-# --- the scheduler that a request leaves ----------------------------------------------------------------------------------
+# --- Code for the schedulers of the instance that a running request leaves ---
 
 
 def observe_orders(
@@ -74,12 +79,17 @@ def observe_orders(
     on_step: Callable[[bool], None],
     on_withdrawal: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Call ``on_order(name, request, may_wait)`` when the API server asks for an offer of a request's KV, and send the result.
+    """Patch a scheduler to serve the API server's calls to make a running request's KV available to another instance.
 
-    If that returns None, it is called again in the next iteration of the scheduler. ``on_step(is_last)`` is called in each
-    iteration, also during a pause. All attention ranks make the same calls.
+    All attention ranks make the same callbacks.
+
+    Args:
+        on_order: Called with the hand-off's name, the request and ``may_wait``, and returns the reply. While ``may_wait`` is
+            true, it may return None to be called again in the scheduler's next iteration.
+        on_step: Called in each iteration, also during a pause. Its argument is true if the scheduler is about to shut down.
     """
-    # Each unanswered request for an offer is listed with the number of iterations for which it has waited.
+    # The API server's unanswered calls to hand off a request's KV, each with the number of scheduler iterations that it has
+    # waited.
     waiting: list[tuple[Any, int]] = []
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
@@ -104,9 +114,10 @@ def observe_orders(
 
 
 class Suspensions:
-    """Keeps the running requests in ``offered`` out of the scheduler's steps. Create it before :func:`observe_orders`.
+    """Stops the requests in ``offered`` from decoding while their KV and state are handed to another instance.
 
-    They return to the running batch while the scheduler handles messages, so that aborts and pauses find them.
+    They return to the running batch while the scheduler handles messages, so that aborts and pauses find them. Create this object
+    before calling :func:`observe_orders`, so that a newly offered request is suspended before the next step.
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
@@ -122,7 +133,10 @@ class Suspensions:
         steps.finish_step(self._scheduler)
 
     def return_to(self, batch: Any) -> None:
-        """Put the suspended requests, whose offers have ended, back into the running ``batch``, which must not be empty."""
+        """Put the requests that were suspended for a KV hand-off back into the running ``batch``, which must not be empty.
+
+        Their hand-offs must have ended.
+        """
         if self._batch is not None:
             batch.merge_batch(self._batch)
             self._batch = None
@@ -147,7 +161,8 @@ class Suspensions:
     def _is_idle(self, original: Callable[..., bool], /, for_health_check: bool = False, *args: Any, **kwargs: Any) -> bool:
         """Count a scheduler with suspended requests as busy, because an idle one would report their KV as leaked.
 
-        Health checks are exempt: they only ask whether output will come without a probe.
+        Health checks are exempt: SGLang skips its probe request if the scheduler is busy, but suspended requests produce no
+        output that would show it to be healthy.
         """
         return (self._batch is None or for_health_check) and original(for_health_check, *args, **kwargs)
 
@@ -161,15 +176,15 @@ class Suspensions:
 
 
 class Releases:
-    """Defers freeing the KV of finished requests while ``is_offered`` holds for them.
+    """Defers freeing a finished request's KV while another instance may still fetch it, as ``is_offered(request)`` reports.
 
-    ``on_retract`` is called before a running request loses its KV in a retraction.
+    ``on_retract`` is called before SGLang preempts (retracts) a running request and frees its KV.
     """
 
     def __init__(self, queue: Any, is_offered: Callable[[Any], bool], on_retract: Callable[[Any], None]) -> None:
         self._pending: dict[Any, Callable[[], None]] = {}
-        # SGLang reports KV as leaked unless its request is in a list that it knows. Use one that only prefill instances otherwise
-        # need.
+        # SGLang reports KV as leaked unless its request is in one of the scheduler's lists. Finished requests whose KV is kept
+        # therefore go into a list that otherwise only prefill instances use.
         held = KeyedReqList(ListKind.PD_ROOM_WAITERS)
 
         def release(original: Callable[..., None], /, req: Any, **options: Any) -> None:
@@ -188,14 +203,18 @@ class Releases:
         intercept(queue.scheduler.request_retirer, "retract", retract)
 
     def resume(self, request: Any) -> None:
-        """Carry out the deferred release of a request's KV, if the request finished while that KV was offered for a move."""
+        """Free a request's KV now, if that was deferred because the request finished while another instance could fetch it."""
         if release := self._pending.pop(request, None):
             release()
 
 
 def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
-    """Stop SGLang from freeing the pages that slide out of an offered request's windows. Return False if that is impossible."""
-    # With SGLANG_OPT_RELEASE_PREFILL_SWA, the prefix cache can evict the pages of a running request's sliding window.
+    """Stop SGLang from freeing a request's old sliding-window pages while another instance may fetch its KV.
+
+    Returns False if this SGLang version or configuration makes that impossible.
+    """
+    # With SGLANG_OPT_RELEASE_PREFILL_SWA, the prefix cache can evict the pages of a running request's sliding window, which this
+    # patch cannot prevent.
     if find_missing(needs.WINDOW_MOVES) or envs.SGLANG_OPT_RELEASE_PREFILL_SWA.get():
         return False
     from sglang.srt.managers.schedule_batch import ScheduleBatch
@@ -209,7 +228,10 @@ def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
 
 
 def list_states(queue: Any, request: Any, start: int, end: int, page_size: int) -> list[Any]:
-    """Return the indices of each kind of state after ``end`` tokens. Raises StaleGrantError if a window's page is gone."""
+    """Return the buffer indices of a request's sliding windows and other states, as of its first ``end`` tokens.
+
+    Raises StaleGrantError if SGLang has already freed a sliding-window page that is needed.
+    """
     for name, length in queue._storage().retained_window_lengths().items():
         if max(start, end - length) // page_size * page_size < request.kv.get_evicted_seqlen(name):
             raise StaleGrantError("the sliding window has moved on", why="the client is too far behind the instance")
@@ -221,7 +243,7 @@ def is_running(scheduler: Any, request: Any) -> bool:
 
 
 def flush_output(scheduler: Any, request: Any) -> int:
-    """Send the tokens that a request without streaming has collected. Return how many the API server has or will get."""
+    """Send a non-streaming request's buffered tokens to the API server. Return the number of output tokens sent so far."""
     if not request.stream and request.send_token_offset < len(request.output_ids):
         request.stream = True
         scheduler.output_streamer.stream_output([request], request.return_logprob)
@@ -244,13 +266,14 @@ def agree(scheduler: Any, states: Sequence[int]) -> list[int]:
     return runtime.reduce_to_min(scheduler, states)
 
 
-# --- the scheduler to which a request moves ---------------------------------------------------------------------------
+# --- Code for the schedulers of the instance that takes over a running request ---
 
 
 def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) -> None:
-    """Give a request that arrives with an offer the result of ``create_receiver(request, offer, usual_receiver)``.
+    """Patch a decode ``queue`` so that a request that moves here receives its KV from its previous decode instance.
 
-    Its bootstrap address still names a prefill instance, which computes it again if a pause retracts it.
+    Its KV receiver is replaced by ``create_receiver(request, offer, usual_receiver)``, where ``offer`` is the JSON that says
+    where to fetch the KV. Its bootstrap address still names a prefill instance, which recomputes the KV if a pause preempts it.
     """
 
     def create(original: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
@@ -267,7 +290,7 @@ def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) 
 
 
 def fill_metadata(queue: Any, request: Any, index: int) -> None:
-    """Fill in the hand-off metadata that SGLang expects for a moved request, whose transfer has left it zeroed."""
+    """Fill in the row of SGLang's metadata buffers for a request whose KV came from a decode instance, which sends no row."""
     buffers = queue.metadata_buffers
     buffers.bootstrap_room[index][0] = request.bootstrap_room
     for column, count in enumerate(request.get_mm_token_counts(), 4):

@@ -1,4 +1,4 @@
-"""The names in SGLang that each feature uses, and the start-up check for them."""
+"""Lists the SGLang classes, functions and attributes that each kvferry feature uses, and checks at start-up that they exist."""
 
 from __future__ import annotations
 
@@ -451,7 +451,7 @@ WEIGHT_FETCHES = (
 
 @cache
 def require(needs: tuple[Need, ...]) -> None:
-    """Check the installed SGLang once for each list of ``needs``. Raises ConfigError if kvferry cannot run in it."""
+    """Raise ConfigError if the installed SGLang lacks the internals that ``needs`` lists. Successful checks are cached."""
     try:
         installed = version("sglang")
     except PackageNotFoundError:  # SGLang is not installed as a package, so it has no release to check.

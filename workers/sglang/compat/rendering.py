@@ -1,4 +1,4 @@
-"""Turns a request into its prompt's tokens, by running its own route up to the point where SGLang would submit it."""
+"""Gets an API request's prompt tokens by running SGLang's HTTP handler for it, and stopping before it reaches a scheduler."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from kvferry.workers.resume.asgi import Message
 
 PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
 
-# These fields are dropped before rendering. A stream would be submitted only after its response has started, and the IDs may be
-# those of a running request.
+# These fields are dropped from a request that is only to be tokenized. With streaming, SGLang would start its response before the
+# tokens can be captured, and the request IDs may collide with those of a running request.
 _OMITTED_FIELDS = ("stream", "stream_options", "background", "rid", "request_id")
 
 _is_rendering = ContextVar("is_rendering", default=False)
 
 
 class _Rendered(BaseException):
-    """Raised to leave SGLang's route with the prompt's tokens. SGLang would catch and log an ordinary ``Exception``."""
+    """Carries a prompt's tokens out of SGLang's HTTP handler. It is a BaseException, because SGLang catches ``Exception``."""
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.tokens = tokens
 
 
 class Renderer:
-    """Renders requests with the routes of SGLang's FastAPI ``app``, whose ``TokenizerManager`` is ``manager``."""
+    """Turns API requests into prompt tokens by running the handlers of SGLang's FastAPI ``app``, without generating anything."""
 
     def __init__(self, app: Any, manager: Any) -> None:
         self._route = app.router.app
@@ -36,7 +36,10 @@ class Renderer:
         intercept(manager, "generate_request", self._generate)
 
     async def render(self, scope: Message, path: str, body: Any) -> Sequence[int]:
-        """Return the tokens of a request to ``path``, or none if SGLang refuses it. ``scope`` is that of the router's call."""
+        """Return the prompt tokens of an API request to ``path``, or an empty sequence if SGLang rejects the request.
+
+        ``scope`` is the ASGI scope of the HTTP call in which the router asked for the tokens.
+        """
         fields = {name: value for name, value in body.items() if name not in _OMITTED_FIELDS}
         messages: asyncio.Queue[Message] = asyncio.Queue()
         messages.put_nowait({"type": "http.request", "body": json.dumps(fields).encode()})
@@ -65,4 +68,4 @@ class Renderer:
 
 
 async def _discard(_: Message) -> None:
-    """Discard SGLang's error response to a rendering. The client gets the same error when the real request is sent."""
+    """Discard SGLang's error response to a request that is only tokenized. The client gets that error from the real request."""

@@ -1,4 +1,4 @@
-"""Patches a scheduler to check the weights before each step of a resumable request, and to report them with its tokens."""
+"""Patches a scheduler to report which weights compute a request's tokens, so that it resumes elsewhere only on equal weights."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from kvferry.workers.sglang.request.tracker import TRAIL_KEY, get_tracker
 
 
 def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
-    """Patch ``scheduler`` to report weights. ``get_weights`` returns their name, which is empty if they are unidentified."""
+    """Patch ``scheduler`` to tell the API server which model weights produced each resumable request's tokens.
+
+    ``get_weights`` returns an identifier of the current weights, or an empty string if their version is unknown.
+    """
     streamer = type(scheduler.output_streamer)  # The streamer's class is patched, because its instances have __slots__.
     streamer.has_additional_customized_info = True
     intercept(streamer, "build_additional_customized_info", _add_reports)
@@ -31,7 +34,7 @@ def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> N
         if (tracker := get_tracker(request)) is None:
             continue
         if tracker.is_changed_by(weights):
-            # The step in flight has the last token of the previous weights, and must be reported under them.
+            # The weights have changed. Finish the step in flight first, so that its token is attributed to the previous weights.
             finish_step(scheduler)
         if not tracker.check_step(weights):
             request.request_finish(FINISH_ABORT(describe_difference(tracker.report.difference), REFUSAL_STATUS))
@@ -40,7 +43,8 @@ def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> N
 def _hold_earlier_output(stream: Callable[..., None], streamer: Any, /, reqs: list[Any], *args: Any, **kwargs: Any) -> None:
     """Hold back a resumed request's earlier output until it has a new token.
 
-    On seeing output, the router ends the request on its previous instance.
+    On seeing output, the router ends the request on its previous instance. That must wait until this one has shown that it can
+    continue.
     """
     stream(streamer, [each for each in reqs if not _awaits_token(each)], *args, **kwargs)
 

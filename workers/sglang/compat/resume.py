@@ -32,7 +32,10 @@ __all__ = ["install"]
 
 @cache
 def install(get_weights: Callable[[], str] = lambda: "") -> None:
-    """Patch schedulers to resume requests. ``get_weights`` returns the weights' name, which is empty if they are unidentified."""
+    """Patch SGLang's schedulers to continue requests that began on another instance.
+
+    ``get_weights`` returns an identifier of the current model weights, or an empty string if their version is unknown.
+    """
     intercept(Scheduler, "_add_request_to_queue", partial(_add_request, get_weights))
     intercept(DecodePreallocQueue, "_create_receiver_and_enqueue", _receive_output_kv)
 
@@ -51,10 +54,12 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     earlier = msgspec.json.decode(params.pop(TRAIL_KEY), type=Computation | None)
     encoded = params.pop(EARLIER_OUTPUT, None)
     is_move = params.pop(MOVE, None) is not None
-    # The parameters are copied, because SGLang passes the original on to the next pipeline stage.
+    # Copy the sampling parameters before removing kvferry's entries, because SGLang passes the original on to the next pipeline
+    # stage.
     req.sampling_params = copy.copy(req.sampling_params)
     req.sampling_params.custom_params = params or None
-    # The adapter's digest is needed now, and the patch that adds it to all requests may run later.
+    # Attach the hash of the request's LoRA adapter now. It is needed below, and the patch that normally attaches it may run
+    # later.
     runtime.notify_of_request(label_request, scheduler, req)
     adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
     tracker = ComputationTracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
@@ -70,12 +75,13 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
         req.set_finish_with_abort(describe_difference(tracker.report.difference))
     elif req.output_ids:
         tracker.num_earlier_tokens = len(req.output_ids)
-        # A resumed request streams until its next token, because the router waits for that token before it completes a move.
+        # Force streaming until the resumed request's first new token, because the router waits for that token before it ends the
+        # request on the previous instance.
         req.stream = True
 
 
 def _restore_output(scheduler: Any, req: Any, output: Output, *, is_prefill: bool) -> str | None:
-    """Give a request its earlier output, or return the reason why it cannot continue here."""
+    """Give a resumed request the output from its previous instance. Return None, or the reason why it cannot continue here."""
     if not 0 <= min(output.tokens) <= max(output.tokens) < scheduler.model_config.vocab_size:
         return "tokenizer"
     if len(req.origin_input_ids) + len(output.tokens) > scheduler.max_req_len:
@@ -99,7 +105,7 @@ def _receive_output_kv(create: Callable[..., Any], queue: Any, /, req: Any, is_r
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
     req.origin_input_ids = req.origin_input_ids + array("q", tokens)
-    if req.logprob_start_len >= 0:  # The client has already received the prompt's log probabilities.
+    if req.logprob_start_len >= 0:  # Skip the prompt's log probabilities, which the client has already received.
         req.logprob_start_len = len(req.origin_input_ids)
     if (media := req.multimodal_inputs) is not None and media.mrope_positions is not None:
         media.mrope_positions = extend_mrope_positions_for_retracted_request(media.mrope_positions, len(tokens))

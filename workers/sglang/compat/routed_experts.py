@@ -1,4 +1,4 @@
-"""Keeps ``routed_experts`` right where KV reaches a slot without a forward pass.
+"""Keeps the MoE expert IDs that SGLang returns as ``routed_experts`` correct when KV is loaded instead of computed.
 
 SGLang records a token's experts in a row per KV slot, and reads the rows of a request's slots when it finishes. A slot that
 HiCache has loaded, or that a decode instance has refilled after a retraction, still has the row of an earlier token.
@@ -23,7 +23,7 @@ __all__ = ["install"]
 
 
 def install() -> None:
-    """Patch this process's scheduler before it queues its next request. Call it once."""
+    """Install the patches that keep ``routed_experts`` correct, which apply from the next queued request on. Call it once."""
 
     def enqueue(original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any) -> Any:
         _patch(scheduler)
@@ -78,7 +78,8 @@ class _CachedSlots:
         self._tree = scheduler.tree_cache
         self._slots_by_request = scheduler.req_to_token_pool.req_to_token
         num_slots = runner.runner_ids.capture_token_capacity(runner.max_token_pool_size)
-        # The mask is on the same device as the slot indices, so that updating it never waits for a copy to the host.
+        # Marks the KV slots whose routed experts are recorded. It is on the same device as the slot indices, so that updating it
+        # never waits for a copy to the host.
         self._has_row = torch.zeros(num_slots, dtype=torch.bool, device=self._slots_by_request.device)
 
     def load(self, init_load_back: Callable[..., Any], /, params: Any) -> Any:
@@ -106,8 +107,9 @@ class _CachedSlots:
         """Insert the KV that a request has computed into the cache.
 
         Where the cache already has those tokens, SGLang moves the request to the cached slots, so the rows that record its routed
-        experts must move too. With the overlap scheduler, the rows of a running step are not there yet. That step is a chunk of
-        the prompt, whose insertion can wait for the last chunk, or the extra step after the last token.
+        experts must move too. With the overlap scheduler, the step in flight has not recorded its experts yet. If that step is a
+        chunk of the prompt, the insertion is put off until the last chunk. If it is the surplus step after the request's last
+        token, its slot is left out.
         """
         if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
             return

@@ -38,14 +38,15 @@ def read_model_dtype() -> Any:
 
 
 def describe_precision() -> list[str]:
-    """Return the options that change a model's results and are not in its fingerprint, if they are set."""
+    """Return the precision options that are set, as "name=value". They change outputs, but the model's fingerprint omits them."""
     args = get_server_args()
     return [f"{name}={value}" for name in ("enable_fp32_lm_head", "mamba_ssm_dtype") if (value := getattr(args, name, None))]
 
 
 def read_draft_settings() -> Any:
     """Return the settings of speculative decoding, or None if it is off."""
-    from sglang.srt.runtime_context import get_spec  # The import is local, because only HiCache and moves need it.
+    # Import here, so that only the features that call this function depend on SGLang having get_spec.
+    from sglang.srt.runtime_context import get_spec
 
     return get_spec() if get_spec().speculative_algorithm else None
 
@@ -71,7 +72,7 @@ def get_local_rank() -> int:
 
 
 def gather_stages(value: Any) -> list[Any]:
-    """Return the values of this rank's counterparts in all pipeline stages. They must call this together."""
+    """All-gather ``value`` over this rank's pipeline-parallel group, whose ranks must all call this together."""
     parallel = get_parallel()
     return [value] if parallel.pp_size == 1 else list(parallel.pp_group.all_gather_object(value))
 
@@ -86,7 +87,11 @@ def reduce_to_min(scheduler: Any, values: Sequence[int]) -> list[int]:
 
 
 def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callable[[], None]) -> None:
-    """Call ``on_begin(opens_session=...)`` before weights change. The updates in a session are not reported one by one."""
+    """Patch SGLang to call ``on_begin(opens_session=...)`` before the model's weights change.
+
+    A session spans all updates from SGLang's ``begin_weight_update`` to its ``end_weight_update``. It causes one call of
+    ``on_begin`` and one of ``on_session_end``.
+    """
     callbacks: dict[str, Callable[[], None]] = {
         "update_weights_from_disk": partial(on_begin, opens_session=False),
         "update_weights_from_ipc": partial(on_begin, opens_session=False),
@@ -117,13 +122,16 @@ def notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req:
         callback(req, None)
     else:
         callback(req, scheduler.tp_worker.model_runner.lora_manager)
-        # KV events find the adapter's name by extra_key, which may have just changed.
+        # Register the LoRA name again, because KV events look it up by extra_key, which the callback may have changed.
         scheduler._record_kv_event_lora_name(req, lora_name=None)
 
 
 @cache
 def protect_routed_experts() -> None:
-    """Keep ``routed_experts`` right, if the server returns them. Raises ConfigError if this release cannot be patched."""
+    """If the server returns ``routed_experts``, patch SGLang to keep them correct after HiCache hits and preemptions.
+
+    Raises ConfigError if the installed SGLang version cannot be patched.
+    """
     if get_server_args().enable_return_routed_experts:
         needs.require(needs.ROUTED_EXPERTS)
         from kvferry.workers.sglang.compat import routed_experts

@@ -1,4 +1,4 @@
-"""Patches a decode scheduler between two steps. With the overlap scheduler, the earlier step is then still in flight."""
+"""Hooks that run between two decode steps of a scheduler. With overlap scheduling, the earlier step is then still in flight."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from kvferry.workers.engine_check import intercept
 
 
 def run_before_step(scheduler: Any, callback: Callable[[Any], None]) -> None:
-    """Call ``callback`` with the running batch, before SGLang retracts from it and runs it. Later callbacks run first."""
+    """Call ``callback`` with the running batch before each decode step, and before SGLang preempts requests for that step.
+
+    Callbacks run in reverse order of registration.
+    """
 
     def update(original: Callable[[Any], Any], /, batch: Any) -> Any:
         callback(batch)
@@ -34,10 +37,11 @@ def lacks_memory(batch: Any) -> bool:
 
 
 def protect_retractions(scheduler: Any) -> None:
-    """Finish the step in flight before a retraction.
+    """Patch the overlap scheduler to finish its step in flight before it preempts (retracts) a request.
 
-    SGLang discards that step's token, but backs up the recurrent states and rings that the step has advanced. The request would
-    apply its last token to them twice. A retracting pause finishes the step by itself.
+    SGLang would otherwise discard that step's token, but save the recurrent states and circular buffers that the step has already
+    advanced. On resuming, the request would apply its last token to them twice. Preemption by ``/pause_generation`` needs no
+    patch, because SGLang finishes the step there.
     """
     retracts_at_random = "SGLANG_TEST_RETRACT" in os.environ
 

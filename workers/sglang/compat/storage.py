@@ -1,4 +1,7 @@
-"""SGLang's interface for HiCache backends. Importing it runs the start-up check, because no plugin hook precedes that."""
+"""Re-exports SGLang's interface for HiCache storage backends.
+
+Importing this module checks that the installed SGLang is compatible, because no plugin hook runs before SGLang loads a backend.
+"""
 
 from kvferry.workers.sglang.compat import needs
 
@@ -41,7 +44,7 @@ def read_conv_sections() -> tuple[list[int], int]:
 
 
 def make_lookup_result(num_pages: int, hits_by_pool: dict[str, int], restorable: list[int]) -> object:
-    # The import is local, because only models with several host pools need it.
+    # Import here, so that only models with several HiCache host pools depend on SGLang having this class.
     from sglang.srt.mem_cache.hicache_storage import PoolTransferResult
 
     return PoolTransferResult(num_pages, hits_by_pool, restorable)

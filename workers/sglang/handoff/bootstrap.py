@@ -21,10 +21,13 @@ _CALL_SECONDS = 5.0
 
 @dataclass(frozen=True, slots=True)
 class PrefillInfo:
-    """A prefill instance, or the ``error`` that makes it unusable. SGLang reads ``dp_size`` and ``follow_bootstrap_room``.
+    """A prefill instance's ranks, as its bootstrap server lists them, or the ``error`` that makes the instance unusable.
+
+    SGLang's own code reads the attributes ``dp_size`` and ``follow_bootstrap_room``, so they must keep these names.
 
     Attributes:
-        addresses: The address of each rank, by DP rank and then by its position, of which there are ``sizes``.
+        addresses: The kvferry address of each rank, indexed by DP rank and then by (PP, CP, TP) rank.
+        sizes: The instance's PP, CP and TP sizes.
     """
 
     addresses: Sequence[Mapping[Position, str]] = ({},)

@@ -35,10 +35,11 @@ _MAX_RECOMPUTES = 16
 
 
 class DecodeManager(Manager):
-    """Caches the ranks of each prefill instance by bootstrap address, until a hand-off from it fails.
+    """A decode rank's KV manager. It caches each prefill instance's rank addresses until a hand-off from that instance fails.
 
     Attributes:
-        failed: The receives that have failed and may not be done, with their rooms. A room can occur more than once.
+        failed: Maps each failed receive that may still write its pages to its bootstrap room, SGLang's ID of a hand-off. Several
+            receives can have the same room.
     """
 
     role = Role.DECODE
@@ -48,7 +49,7 @@ class DecodeManager(Manager):
     _agreed_rooms: Container[int] | None = None
 
     def try_ensure_parallel_info(self, bootstrap_addr: str) -> bool:
-        """Return whether the instance is in ``prefill_info_table``, and otherwise look it up in the background."""
+        """Return whether the ranks of the prefill instance at ``bootstrap_addr`` are known. If not, start looking them up."""
         table = self.prefill_info_table
         args = self.kv_args
         if self.has_parallel_info(bootstrap_addr):
@@ -85,7 +86,7 @@ class DecodeManager(Manager):
             receiver.calls.append(self._recomputes.submit(bootstrap.call, "POST", address, "/generate", body, self.timeout, key))
 
     def is_abort_release_safe(self, bootstrap_room: int, _: int) -> bool:
-        """Return whether nothing can write this rank's pages of a failed request any more, and all stages release them now."""
+        """Return whether a failed request's pages may be freed: no transfer can write them, and all pipeline stages agree."""
         return self._is_quiescent(bootstrap_room) and (self._agreed_rooms is None or bootstrap_room in self._agreed_rooms)
 
     def clear_deferred_abort_state(self, _: int) -> None:
@@ -95,7 +96,7 @@ class DecodeManager(Manager):
         return all(incoming.done() for incoming, room in self.failed.items() if room == bootstrap_room)
 
     def _ensure_prefill_recompute_executor(self) -> ThreadPoolExecutor:
-        """Return the threads on which SGLang looks up DP ranks."""
+        """Return the thread pool for HTTP calls. Despite the method's name, SGLang uses it to look up prefill DP ranks."""
         return self.executor
 
     def _count_unfinished(self) -> int:
@@ -119,11 +120,15 @@ class DecodeManager(Manager):
 
 
 class Receiver(Transfer, BaseKVReceiver):
-    """Receives one request. ``calls`` are further calls to the prefill side, without which the pages will not arrive."""
+    """Receives one request's KV and first token from a prefill instance.
+
+    ``calls`` has the futures of auxiliary calls to that instance, such as a request to prefill again. If one fails, so does the
+    receive, because the KV would never arrive.
+    """
 
     require_staging = False  # This backend does not use SGLang's own staging buffer.
-    # SGLang would wait for these prefill ranks to acknowledge an abort. None is needed, because the end of the local receive
-    # proves that writes have stopped.
+    # SGLang waits for the prefill ranks in this list to acknowledge an abort. It is empty, because the end of the local receive
+    # already proves that writes have stopped.
     bootstrap_infos = ()
 
     def __init__(self, mgr: DecodeManager, bootstrap_addr: str, bootstrap_room: int) -> None:
@@ -132,7 +137,8 @@ class Receiver(Transfer, BaseKVReceiver):
         self.bootstrap_addr = bootstrap_addr
         self.info = PrefillInfo()
         self.calls: list[Future[Any]] = []
-        # Whether this receiver must request the prefill again itself. For a resumed stream, the router sends that request.
+        # Whether this receiver must itself ask the prefill instance to recompute the KV, as after a preemption. For a request
+        # that resumes from another instance, the router does that.
         self.needs_recompute = True
         self._ranks: Mapping[Position, str] = {}
         self._incoming: IncomingHandoff | None = None
@@ -143,7 +149,7 @@ class Receiver(Transfer, BaseKVReceiver):
     def abort_notified(self) -> bool:
         """Whether SGLang must defer the release of this failed request's pages. It does so on all ranks if one says so.
 
-        That does not extend to other pipeline stages, so those always defer.
+        SGLang does not share that decision between pipeline stages, so with several stages and RDMA or NIXL it is always true.
         """
         return self._incoming in self.kv_mgr.failed or (self._defers_release and self.kv_mgr.sizes.pp > 1)
 
@@ -154,7 +160,8 @@ class Receiver(Transfer, BaseKVReceiver):
         self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
         if 0 <= prefill_dp_rank < self.info.dp_size:
             self._ranks = self.info.addresses[prefill_dp_rank]
-        # The error is raised later, by poll(). Failing now would drop the cached lookup, which other waiting requests still need.
+        # Leave the error for poll() to raise. Failing now would drop the cached information about the prefill instance, which
+        # other waiting requests still need.
         if not self._ranks:
             self.calls.append(Future())
             self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))
@@ -177,13 +184,13 @@ class Receiver(Transfer, BaseKVReceiver):
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            # A fully cached prompt receives only SGLang's padding page. Kernels write that page at any time, so a direct path
-            # could not verify the transfer.
+            # If the whole prompt is cached, only SGLang's padding page is transferred, to carry the first token. It goes through
+            # host staging: kernels write that page at any time, which would corrupt the test pattern that verifies RDMA or NIXL.
             is_padding = not len(kv_indices)
             pages = PADDING_PAGE if is_padding else kv_indices
             others = manager.list_other_blocks(state_indices)
-            # A transfer into a cached prefix is staged, because other requests read those pages, and a direct path would write
-            # test patterns and unconfirmed KV there.
+            # Use host staging if the transfer rewrites a cached prefix. Other requests read those pages, and RDMA or NIXL would
+            # write test patterns there, and KV whose transfer may yet fail.
             is_staged = is_padding or bool(decode_prefix_len and manager.rewrites_prefix)
             incoming = manager.cache.receive(
                 self._name, pages, sources, other_blocks=others, note=note, staged=is_staged, timeout=manager.timeout
@@ -218,7 +225,7 @@ class Receiver(Transfer, BaseKVReceiver):
         if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
             del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
         if self._incoming is None:
-            # Declining at one prefill rank suffices, because its failure ends the request on all ranks.
+            # Cancelling the hand-off at one prefill rank suffices, because SGLang then fails the request on all ranks.
             with suppress(InvalidRequestError):
                 _ = self.kv_mgr.cache.decline(self._name, list(self._ranks.values())[:1])
         elif not self._incoming.done():

@@ -1,9 +1,11 @@
-"""Hands the KV of a running request from one decode instance to another, for a move.
+"""Hands the KV of a running request from one decode instance to another, so that the request can move there.
 
-With plain attention, the request goes on while it is offered, so it is ahead of the router's record of its output, the trail. The
-receiver names the tokens that it needs, whose KV later steps do not change, and the request keeps the pages that slide out of its
-windows. Recurrent states and rings cannot be wound back like that. So with other cache groups, the request is suspended, and the
-trail catches up with it. Speculative decoding makes no offers, because it also needs the last hidden states.
+The target resumes from the router's record of the output. With plain attention, the source keeps decoding meanwhile, and so gets
+ahead of that record. That is safe: the target names the tokens that it needs, later steps do not change their KV, and the source
+keeps the pages that leave its sliding windows.
+
+Recurrent states and circular buffers cannot be read as of an earlier token. With those, the source suspends the request, and the
+router's record catches up. With speculative decoding no KV is sent, because the target would also need the last hidden states.
 """
 
 from __future__ import annotations
@@ -35,14 +37,15 @@ from kvferry.workers.sglang.request.inputs import describe_inputs
 
 __all__ = ["Moves"]
 
-# How long an offer waits for its receiver, and how long the transfer may take after that.
+# How long a running request's KV waits for the instance that takes it over to ask for it, and how long the transfer may then
+# take.
 _OFFER_SECONDS = 10.0
 _TRANSFER_SECONDS = 30.0
 _POLL_SECONDS = 0.01
 
 
 class _Note(msgspec.Struct):
-    """The request of a receiver with these parallel sizes for the KV of the tokens from ``start`` to ``end``."""
+    """The target instance's request for the KV of tokens ``start`` to ``end``, with that instance's PP and TP sizes."""
 
     pp_size: int
     tp_size: int
@@ -51,7 +54,7 @@ class _Note(msgspec.Struct):
 
 
 class Moves:
-    """Sends and receives the KV of moving requests in one rank.
+    """Sends and receives one rank's KV of running requests that move between decode instances.
 
     Scheduler thread only. ``queue`` is SGLang's preallocation queue.
     """
@@ -60,7 +63,8 @@ class Moves:
         self._manager = manager
         self._queue = queue
         self._scheduler = queue.scheduler
-        # Each offered request has a sender. All attention ranks have the same ones, in the same order.
+        # The sender of each request whose KV another instance may fetch. All attention ranks have the same requests in the same
+        # order.
         self._senders: dict[Any, _Sender] = {}
         self._suspensions: compat.Suspensions | None = None
         self._can_move = self._prepare_caches()
@@ -73,7 +77,10 @@ class Moves:
         run_before_step(self._scheduler, self._free_memory)
 
     def _prepare_caches(self) -> bool:
-        """Apply the patches that this model's caches need for a move. Return False, and report why, if its KV cannot move."""
+        """Patch SGLang so that a request's sliding windows or recurrent states stay intact while another instance reads them.
+
+        Returns False, and reports why, if the KV of running requests cannot be transferred at all.
+        """
         if read_draft_settings() is not None:
             _report_limit("speculative decoding also needs a request's last hidden states")
             return False
@@ -90,14 +97,19 @@ class Moves:
         return True
 
     def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
-        """Return an :class:`Offer` as JSON, or None to wait for a step. It has no addresses if the KV cannot be sent."""
+        """Make a running request's KV available to another instance, and return the JSON :class:`Offer` that locates it.
+
+        The offer lists no rank addresses if the KV cannot be sent. None means that the caller should try again after the next
+        step.
+        """
         manager = self._manager
         offer = Offer(name, is_suspended=self._suspensions is not None)
         if self._can_send and self._suspensions:
             self._suspensions.finish_step()
         if self._can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
-            # SGLang holds tokens back within a stream interval, and while they could be the start of a stop string.
+            # A recurrent state can be sent only if the API server has been sent every token that the state reflects. SGLang holds
+            # tokens back within a stream interval, and while they could be the start of a stop string.
             is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
             if is_ahead and may_wait:
                 return None
@@ -108,7 +120,10 @@ class Moves:
         return msgspec.json.encode(offer).decode()
 
     def _poll(self, is_last: bool) -> None:
-        """End the offers that have succeeded on all ranks or failed on one. Before a shutdown, wait for all."""
+        """End the outgoing KV transfers that have succeeded on all ranks or failed on one.
+
+        ``is_last`` means that the scheduler is shutting down. The call then blocks until all transfers have ended.
+        """
         while self._senders:
             states = compat.agree(self._scheduler, [sender.poll() for sender in self._senders.values()])
             for request, state in zip([*self._senders], states, strict=True):
@@ -126,9 +141,9 @@ class Moves:
                 self._end(request)
 
     def _free_memory(self, batch: Any) -> None:
-        """If memory is short, end the offers of requests outside the batch.
+        """If KV memory is short, cancel the outgoing KV transfers of finished or suspended requests.
 
-        SGLang cannot retract those, and would abort the last running request instead.
+        Those are not in the running batch, so SGLang cannot preempt them, and would abort the last running request instead.
         """
         outside = [request for request in self._senders if self._suspensions or request.finished()]
         if outside and lacks_memory(batch):
@@ -229,7 +244,7 @@ class _Receiver(Receiver):
         self._fail(why)
 
     def init(self, prefill_dp_rank: int) -> None:
-        """Skip the lookup of prefill ranks, because the offer already has the senders' addresses."""
+        """Do nothing. No prefill ranks need to be looked up, because the request arrived with its KV senders' addresses."""
 
     def send_metadata(
         self,
@@ -249,8 +264,8 @@ class _Receiver(Receiver):
             pairing = manager.pair(self._name, Position(1, 1, len(self._ranks)), manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
             states = manager.list_other_blocks(state_indices)
-            # Moves are always staged. The sender may shut down at any time, and a failed direct transfer would keep these pages
-            # allocated.
+            # KV from another decode instance always goes through host staging. The sender may shut down at any time, and a failed
+            # RDMA or NIXL transfer would keep these pages allocated.
             incoming = manager.cache.receive(
                 self._name, kv_indices, sources, other_blocks=states, note=note, staged=True, timeout=_TRANSFER_SECONDS
             )

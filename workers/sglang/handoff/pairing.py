@@ -12,7 +12,7 @@ __all__ = ["Pairing", "Position"]
 
 
 class Position(NamedTuple):
-    """A rank's indices among the attention ranks of one DP rank, or their number along each axis."""
+    """A rank's pipeline, context and tensor-parallel indices within one DP rank. The type also holds the three parallel sizes."""
 
     pp: int
     cp: int
@@ -23,8 +23,9 @@ class Position(NamedTuple):
 class Pairing:
     """Pairs the prefill and decode ranks of one hand-off. Both sides compute the same result.
 
-    The two partitions of layers need not match, so each decode stage asks all prefill stages. Context-parallel prefill ranks hold
-    the same KV, so decode ranks take turns among them, starting at ``rotation``.
+    The instances may split layers across pipeline stages differently, so each decode stage asks all prefill stages.
+    Context-parallel prefill ranks hold the same KV, so decode ranks are assigned to them round-robin, with the offset
+    ``rotation``.
     """
 
     routes: Routes
@@ -46,7 +47,7 @@ class Pairing:
         return self.decode_pp_size * sum(self._choose_replica(each) == rank.cp for each in self.routes.list_receivers(rank.tp))
 
     def list_bystanders(self, rank: Position) -> list[Position]:
-        """Return the prefill ranks that send nothing, and which this decode rank must therefore notify."""
+        """Return the prefill ranks that no decode rank reads, and that this one must notify so that they do not wait for it."""
         ranks = [] if rank.pp else [Position(*each) for each in product(*map(range, self.prefill))]
         return [each for each in ranks[rank.tp :: self.routes.decode_tp_size] if not self.count_receivers(each)]
 

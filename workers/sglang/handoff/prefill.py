@@ -47,7 +47,8 @@ _WARNING_SECONDS = 30.0
 class PrefillManager(Manager):
     """A prefill rank's KV manager, which publishes the rank's address in the bootstrap server.
 
-    With pipeline parallelism, ``stages`` has the state of each sender on all stages, under a number drawn from ``numbers``.
+    With pipeline parallelism, ``stages`` tracks the ``KVPoll`` state of each request's sender on all stages. Senders are
+    identified by sequence numbers from the counter ``numbers``.
     """
 
     role = Role.PREFILL
@@ -60,7 +61,7 @@ class PrefillManager(Manager):
     def publish_dp_rank(self, room: int) -> Future[bytes] | None:
         """Start telling the decode side which DP rank has a request, unless its bootstrap room implies it.
 
-        Raises InvalidRequestError.
+        Raises InvalidRequestError if the bootstrap room implies a DP rank other than this one.
         """
         parallel = get_parallel()
         size, rank = (
@@ -136,7 +137,8 @@ class Sender(Transfer, BaseKVSender):
     ) -> None:
         super().__init__(bootstrap_room)
         self.kv_mgr = mgr
-        self._next_send_wait_event: DeviceEvent | None = None  # SGLang sets this event if another stream computes the next chunk.
+        # SGLang sets this to a device event if another stream computes the next chunk. The send of that chunk then waits for it.
+        self._next_send_wait_event: DeviceEvent | None = None
         self.load_events: Sequence[DeviceEvent] = ()  # A send waits for these events if HiCache may still be loading its pages.
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
@@ -156,7 +158,9 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
 
     def pop_decode_prefix_len(self) -> int:
-        self.poll()  # The decode side's request is read here, because SGLang polls only the first pipeline stage.
+        # Polling parses the decode side's message, which has the prefix length. SGLang itself polls only on the first pipeline
+        # stage.
+        self.poll()
         return self._note.prefix_tokens if self._note else 0
 
     def init(self, num_kv_indices: int, aux_index: int) -> None:
@@ -171,8 +175,8 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
             return
         if num_receivers := pairing.count_receivers(manager.position):
-            # The hand-off's name stays reusable, because a request that a pause retracts is prefilled again in the same bootstrap
-            # room.
+            # Allow the hand-off's name, its bootstrap room, to be sent again. A request that /pause_generation preempts is
+            # prefilled again under the same room.
             outgoing = manager.cache.send(
                 self._name, max(1, num_kv_indices), num_receivers=num_receivers, reusable=True, timeout=manager.timeout
             )

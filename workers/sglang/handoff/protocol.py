@@ -11,7 +11,8 @@ from kvferry.workers.sglang.constants import NAME_THE_WEIGHTS
 
 __all__ = ["Note", "pack_metadata", "unpack_metadata"]
 
-# Each input digest has a subject and a hint for its mismatch error. The router recognizes these subjects.
+# The error wording and hint for each request input whose hash differs between prefill and decode. The router matches on the
+# wording, so it must not change.
 _EXPLANATIONS = {
     "adapter": ("LoRA adapters", "Load the same adapter under this name on all instances."),
     "tokens": ("token IDs", "Chat templates may insert the date: give all instances the same time zone and template."),
@@ -23,10 +24,11 @@ class Note:
     """The message with which the decode side requests a hand-off.
 
     Attributes:
-        prefill_tp_size: The size that the decode side assumes. It is outdated if the prefill instance has restarted. The same
-            holds for ``prefill_pp_size`` and ``prefill_cp_size``.
+        prefill_tp_size: The prefill TP size that the decode side assumes. It is outdated if the prefill instance has restarted.
+            The same holds for ``prefill_pp_size`` and ``prefill_cp_size``.
         prefix_tokens: Length of the prefix that the decode side has cached.
-        compares_inputs: Whether the metadata may include digests of the request's inputs, which older releases would refuse.
+        compares_inputs: Whether the prefill side may send hashes of the request's tokens and LoRA adapter with the KV. Decode
+            instances of older kvferry versions would refuse them.
     """
 
     prefill_tp_size: int
@@ -42,7 +44,10 @@ class Note:
 
     @staticmethod
     def decode(raw: bytes, tp_size: int, page_size: int, pp_size: int = 1, cp_size: int = 1) -> Note:
-        """Parse the decode side's request and check it against these settings. Raises ProtocolError or LayoutMismatchError."""
+        """Parse the decode side's request, and check it against the prefill instance's parallel sizes and page size.
+
+        Raises ProtocolError if it is malformed, and LayoutMismatchError if it assumes other parallel sizes.
+        """
         try:
             values = json.loads(raw)
             note = Note(**{field.name: values[field.name] for field in fields(Note) if field.name in values})
@@ -62,7 +67,8 @@ class Note:
 def pack_metadata(weight_version: str | None, aux: bytes, digests: Mapping[str, str] | None = None) -> bytes:
     """Encode the metadata that is sent after a request's last pages.
 
-    Pass ``digests`` only if the decode side has set ``compares_inputs``.
+    ``aux`` has the request's rows of SGLang's metadata buffers. ``digests`` are hashes of its tokens and LoRA adapter. Pass them
+    only if the decode side has set ``Note.compares_inputs``, because older versions refuse them.
     """
     return json.dumps(weight_version if digests is None else [weight_version, digests]).encode() + b"\n" + aux
 
@@ -70,10 +76,11 @@ def pack_metadata(weight_version: str | None, aux: bytes, digests: Mapping[str, 
 def unpack_metadata(
     raw: bytes, weight_version: str | None, num_aux_bytes: int, digests: Mapping[str, str] | None = None
 ) -> bytes:
-    """Check a hand-off's weight version and input digests, and return its rows of SGLang's metadata buffers.
+    """Check that a hand-off's sender used the same weights and inputs, and return its rows of SGLang's metadata buffers.
 
     Raises:
-        FingerprintMismatchError: The weights differ or are unidentified, or a digest that both sides have differs.
+        FingerprintMismatchError: The two sides' weight versions differ or are unknown, or their hashes (``digests``) of the
+            request's tokens or LoRA adapter differ.
         ProtocolError: The metadata is malformed.
     """
     header, _, aux = raw.partition(b"\n")

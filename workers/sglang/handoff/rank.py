@@ -1,4 +1,4 @@
-"""What prefill and decode ranks share: the KV pools that they register, their idle wait, and the end of a transfer."""
+"""The code that prefill and decode ranks share: registering KV pools, sleeping while idle, and polling or failing a transfer."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _MAX_HTTP_CALLS = 16
 
 J = TypeVar("J", bound=Job[Any])
 
-# The short sleep applies whenever work can arrive without a wake-up, such as from another rank or from HiCache.
+# An idle scheduler sleeps only this long if work can arrive without waking it, such as from another rank or from HiCache.
 _SHORT_MILLISECONDS = 2
 _LONG_MILLISECONDS = 50
 
@@ -134,7 +134,9 @@ class Manager(BaseKVManager):
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
         self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
         ranks = {"block_tokens": args.page_size, "tp_rank": parallel.attn_tp_rank, "tp_size": parallel.attn_tp_size}
-        if self._groups:  # Cache groups describe their own shapes, so the fingerprint needs only the formats of their bytes.
+        # A cache that is registered as CacheGroups has its array shapes compared separately. The spec's shape is then a
+        # placeholder, and only the dtypes and layouts are added to the fingerprint that peers compare.
+        if self._groups:
             formats = ", ".join(
                 map(str, (args.kv_cache_dtype_str, args.kv_layout, args.swa_kv_cache_layout, self._groups.dtypes))
             )
@@ -189,14 +191,17 @@ class Manager(BaseKVManager):
         """Do nothing, because only prefill ranks register."""
 
     def deregister_buffer_to_engine(self) -> None:
-        """Close the direct paths before SGLang releases the KV memory, which a registration would keep and go on using."""
+        """Deregister the KV cache from RDMA and NIXL before SGLang frees it, or they would keep using the old memory."""
         self.cache.unregister_memory(timeout=_ATTACH_SECONDS).result()
 
     def register_buffer_to_engine(self) -> None:
         self.cache.register_memory(timeout=_ATTACH_SECONDS).result()
 
     def pair(self, name: str, prefill: Position, decode: Position) -> Pairing:
-        """Pair the ranks of instances with these parallel sizes. Raises LayoutMismatchError if the state cannot be resharded."""
+        """Decide which prefill ranks send to which decode ranks, given the two instances' parallel sizes.
+
+        Raises LayoutMismatchError if the TP sizes differ and the model's KV or state cannot be resharded.
+        """
         if not self._num_shards and prefill.tp != decode.tp:
             why = f"the prefill instance has {prefill.tp} attention ranks and the decode instance has {decode.tp}"
             raise LayoutMismatchError("this model's state cannot be resharded", why=why, hint="Use the same --tp-size on both.")
@@ -204,7 +209,7 @@ class Manager(BaseKVManager):
         return Pairing(routes, prefill, decode.pp, zlib.crc32(name.encode()))
 
     def list_other_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
-        """Return a request's blocks in the cache groups other than its KV pages."""
+        """Convert SGLang's ``state_indices`` into a request's block IDs for each extra cache, such as windows or Mamba states."""
         return self._groups.list_state_blocks(state_indices) if self._groups else []
 
     def view_aux(self, index: int) -> list[memoryview]:
@@ -222,12 +227,15 @@ class Manager(BaseKVManager):
 class Transfer:
     """One rank's side of a request's hand-off. Scheduler thread only.
 
-    The request's pages are free to reuse once the local job is done. Failing waits for that, which takes at most one device
-    copy. A direct receive can take as long as its source is frozen, so SGLang defers the release of its pages instead.
+    The request's pages are free to reuse once this rank's background send or receive has stopped. On a failure, the scheduler
+    blocks until then, which with host staging takes at most one device copy. An RDMA or NIXL receive may not stop while its
+    sender is frozen, so SGLang defers the release of its pages instead.
     """
 
-    inputs: Inputs  # The manager sets the request's input digests as soon as SGLang has created the transfer.
-    tracker: ComputationTracker | None = None  # The manager sets a tracker only for a request that can be resumed.
+    # The hashes of the request's tokens and LoRA adapter. The KV manager sets them as soon as SGLang has created the transfer.
+    inputs: Inputs
+    # Records which weights computed the request's KV. It is set only if the request can be resumed on another instance.
+    tracker: ComputationTracker | None = None
 
     _defers_release = False
 
@@ -255,7 +263,8 @@ class Transfer:
     def clear(self) -> None:
         if self.conclude_state is None:
             self._fail(None)
-        # SGLang is about to free the pages, so the transfer must have stopped. After a deferred release, this does not block.
+        # Wait for the transfer to stop, because SGLang is about to free the pages. If SGLang deferred that, it has stopped
+        # already.
         if self._job is not None:
             wait([self._job.future])
 

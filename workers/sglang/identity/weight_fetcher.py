@@ -60,6 +60,7 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     tensors = _NamedTensors(weights)
     weakref.finalize(tensors, stack.close)
     for role, runner in context.runners:
-        if role == "target":  # Only the target model is checked for tied weights, because a draft model borrows its head.
+        # Only the target model is checked for tied embeddings, because a draft model uses the target's lm_head.
+        if role == "target":
             weights.check_tying(runner.model)
     return tensors

@@ -1,4 +1,4 @@
-"""Tells SGLang's HTTP process whether its schedulers can identify their weights, without waiting for a busy scheduler.
+"""Tells SGLang's HTTP process whether ``weight_version`` describes the loaded weights, without waiting for a busy scheduler.
 
 A scheduler binds an abstract Unix socket whose name includes the weight version that must not be trusted. Nothing is sent on it,
 and the kernel removes the name when the scheduler exits.
@@ -16,14 +16,17 @@ __all__ = ["WeightStatus"]
 
 
 class WeightStatus:
-    """Publishes and reads whether the weights of the server at ``host`` and ``port`` are identified."""
+    """Publishes and reads whether ``weight_version`` still describes the weights of the server at ``host`` and ``port``."""
 
     def __init__(self, host: str, port: int) -> None:
         self._server = host, port
         self._flag: socket.socket | None = None
 
     def publish(self, stale_version: str | None, *, in_session: bool) -> None:
-        """Declare that ``stale_version`` does not describe the weights. During an update session, no version does."""
+        """Tell the HTTP process that the weight version ``stale_version`` no longer describes the loaded weights.
+
+        ``in_session`` means that a multi-step weight update is under way, during which no version describes them.
+        """
         if self._flag is not None:
             self._flag.close()
         if in_session or stale_version is not None:
@@ -33,7 +36,7 @@ class WeightStatus:
                 self._flag.bind(self._get_address(None if in_session else stale_version))
 
     def explain(self, version: str) -> str | None:
-        """Return why the weights are unidentified under the current ``version``, or None if they are identified."""
+        """Return why the weight version ``version`` cannot be trusted to describe the loaded weights, or None if it can."""
         if self._is_bound(None):
             return "a weight update has begun and not ended"
         if self._is_bound(version):

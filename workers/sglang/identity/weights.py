@@ -1,7 +1,7 @@
 """Identifies the model and the current weights of an SGLang scheduler process.
 
 The fingerprint covers the checkpoint that the server started from. Later weights are known only by SGLang's ``weight_version``,
-so an update that leaves it unchanged makes them unidentified.
+so an update that leaves it unchanged makes them *unidentified*, and their KV is then not shared.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ _WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
 class Identity:
     """The identity of this scheduler's model and weights. Its attributes may be read from any thread.
 
-    Creating it also starts adding adapter digests to requests' cache keys.
+    Creating it also patches SGLang to add a hash of each request's LoRA adapter to its cache key.
 
     Attributes:
-        fingerprint: The same on every rank, and independent of the page size.
+        fingerprint: Identifies the checkpoint, dtypes and quantization. It is the same on every rank, and independent of the page
+            size.
         num_updates: Number of weight updates that have started.
 
     Raises:
@@ -48,7 +49,8 @@ class Identity:
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
-        # The weight version that was current before an unnamed update, and so no longer describes the weights.
+        # A weight_version that does not identify the loaded weights: the one from before the latest update, or SGLang's default
+        # if the checkpoint could not be hashed.
         self._stale_version: str | None = _DEFAULT_VERSION
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
@@ -70,13 +72,16 @@ class Identity:
 
     @property
     def weight_version(self) -> str | None:
-        """The name of the current weights, or None if they are unidentified and their KV must not be shared."""
+        """SGLang's ``weight_version``, or None if it may not describe the loaded weights, whose KV must then not be shared."""
         version = str(get_serving().weight_version)
         return None if self._in_session or version == self._stale_version else version
 
     @property
     def weights_name(self) -> str:
-        """The checkpoint's digest and the weight version, which a resumed request must match. Empty if unidentified."""
+        """The checkpoint's hash and the weight version, which must match for a request to resume here from another instance.
+
+        It is empty if the weight version may not describe the loaded weights.
+        """
         version = self.weight_version
         return "" if version is None else f"{self._checkpoint} {version}"
 
@@ -96,7 +101,7 @@ class Identity:
 
 @cache
 def get_identity() -> Identity:
-    """Return the process's identity. Call it while the server starts, because earlier weight updates go unnoticed."""
+    """Return this process's ``Identity``. Call it during start-up, because it misses weight updates before the first call."""
     return Identity()
 
 
@@ -105,7 +110,7 @@ def get_weights_name() -> str:
 
 
 def describe_draft() -> str:
-    """Return what determines a draft model's KV besides the target's fingerprint. The text is part of stored keys.
+    """Return a string that identifies the draft model's checkpoint, quantization and KV dtype, for hashing into store keys.
 
     It is empty without a draft model, and for MTP layers that are in the target's checkpoint and have its settings.
     """

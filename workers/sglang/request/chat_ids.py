@@ -19,8 +19,8 @@ class ChatIds:
 
     Each event gets the tokens that were generated since the previous one.
 
-    SGLang sends the last text and the finish reason in separate events. Both are sent together, and only the second has the last
-    tokens, so that a router cannot continue a stream past its end.
+    SGLang sends the last text and the finish reason in separate events. This class delays the first to send both at once, and
+    puts the last token IDs only on the second, so that a router cannot continue a stream past its end.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class ChatIds:
         self._held = ""
 
     def note_step(self, output: Mapping[str, Any]) -> None:
-        """Record an output of the engine, before the events that it causes."""
+        """Record the token IDs in one engine output. Call this before rewriting the server-sent events for that output."""
         if not self._num_tokens:
             self._prompt = output.get("prompt_token_ids")
         ids = output["output_ids"]

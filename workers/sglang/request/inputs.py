@@ -20,7 +20,7 @@ from kvferry.workers.resume.computation import pack_prompt
 
 __all__ = ["Inputs", "describe_inputs", "label_request"]
 
-_LABEL = "<kvferry>"  # Stored block keys hash this label, so it must not change.
+_LABEL = "<kvferry>"  # Marks kvferry's suffix of a request's extra_key. Stored block keys hash it, so it must not change.
 _ESCAPED_LABEL = "<kvferry>:"
 
 
@@ -30,7 +30,8 @@ class _Adapter:
     digest: str
 
 
-_digests: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # This caches the digest of each of SGLang's LoRAAdapter objects.
+# Caches the hash of each loaded LoRA adapter's tensors, by SGLang's LoRAAdapter object.
+_digests: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +42,10 @@ class Inputs:
     adapter: _Adapter | None
 
     def complete(self, payload: Mapping[str, Any]) -> dict[str, Any]:
-        """Add the adapter to the ``/generate`` body with which SGLang has a retracted request prefilled again.
+        """Add the LoRA adapter to the ``/generate`` body that SGLang sends to prefill a preempted request again.
 
-        SGLang's body omits it, yet has the adapter's ``extra_key``. Requests with other inputs than tokens are aborted instead.
+        SGLang's body lacks ``lora_path``, although its ``extra_key`` identifies the adapter. No other input needs restoring,
+        because a preempted request with inputs other than tokens is aborted.
         """
         if self.adapter is None:
             return dict(payload)
@@ -54,14 +56,15 @@ class Inputs:
 def label_request(request: Any, lora_manager: Any) -> None:
     """Make ``request.extra_key`` identify the adapter's content, before the request's first cache lookup.
 
-    A request with embeddings gets a key of its own. SGLang does not cache its prefix, but a decode instance would still look it
-    up, and offload its KV to the store under the token IDs.
+    A request with input embeddings gets a random key, because its token IDs do not determine its KV. SGLang does not cache its
+    prefix, but a decode instance would still look it up, and offload its KV to the store under the token IDs.
     """
-    if hasattr(request, "kvferry_adapter"):  # Label a request only once, although SGLang queues it again after a retraction.
+    # Rewrite extra_key only once, although SGLang queues a request again after preempting it.
+    if hasattr(request, "kvferry_adapter"):
         return
     request.kvferry_adapter = None
     label = ""
-    # The label is escaped, so that a client cannot forge an adapter's cache key.
+    # Escape kvferry's marker in the client's own extra_key, so that a client cannot forge a LoRA adapter's cache key.
     key = (request.extra_key or "").replace(_LABEL, _ESCAPED_LABEL)
     if request.lora_id is not None:
         key = key.replace(request.lora_id, "")
@@ -78,9 +81,10 @@ def label_request(request: Any, lora_manager: Any) -> None:
 
 
 def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
-    """Return the digests of a request's tokens and adapter for a hand-off. After a retraction, the tokens include its output.
+    """Return the hashes of a request's tokens and LoRA adapter, which the two sides of a hand-off compare.
 
-    A move hands off only the first ``num_tokens``.
+    If the request already has output, as after a preemption, the tokens include it. ``num_tokens`` limits the hash to that many
+    leading tokens, for a transfer between decode instances.
     """
     adapter = request.kvferry_adapter
     digests = {"adapter": adapter.digest if adapter else ""}

@@ -11,13 +11,17 @@ from kvferry.workers.resume.computation import find_model_difference
 TRAIL_KEY = "kvferry_computation"
 """The key in ``custom_params`` that marks a resumable request.
 
-Its value is the JSON of the ``Computation`` that produced the request's earlier output, or null. It is also the key of the
-scheduler's reports in SGLang's ``customized_info``.
+Its value is the JSON of the ``Computation`` (weights, adapter, prompt and settings) that produced the request's output on a
+previous instance, or null. Under the same key, the scheduler reports the weights and adapter that it uses in SGLang's
+``customized_info``.
 """
 
 
 class ComputationReport(Struct, frozen=True):
-    """The weights, adapter and token limit with which a scheduler runs a request. ``difference`` says why it refused one."""
+    """The weights, LoRA adapter and token limit with which a scheduler runs a request.
+
+    If the scheduler refuses to resume the request, ``difference`` has the reason, such as a mismatch with its previous instance.
+    """
 
     weights: str = ""
     adapter: str = ""
@@ -27,12 +31,14 @@ class ComputationReport(Struct, frozen=True):
 
 
 class ComputationTracker:
-    """Tracks the weights behind one resumable request in a scheduler. Unidentified weights have the empty name.
+    """Tracks which model weights compute one request, so that it resumes only on an instance with the same ones.
+
+    Weights are identified by a string, which is empty if their version is unknown.
 
     Attributes:
-        report: Describes the request's latest token.
-        num_earlier_tokens: The length of the output with which it has arrived.
-        is_stream: Whether its client streams.
+        report: The weights, LoRA adapter and token limit that applied to the request's latest token.
+        num_earlier_tokens: The number of output tokens that previous instances generated.
+        is_stream: Whether the client asked for a streamed response.
     """
 
     def __init__(self, earlier: Computation | None, adapter: str, max_tokens: int, *, is_stream: bool) -> None:
@@ -46,7 +52,10 @@ class ComputationTracker:
         self._has_stepped = False
 
     def check_arrival(self, weights: str, *, is_prefill: bool) -> bool:
-        """Return whether the request may be queued. Refusing it now saves the transfer of its KV."""
+        """Return False if a resumed request needs other weights, another LoRA adapter or a higher token limit than here.
+
+        This is checked before the request is queued, so that a refusal saves the transfer of its KV.
+        """
         if self._earlier is not None:
             self.refuse(find_model_difference(self._earlier, weights, self.report.adapter))
             if not is_prefill and self.report.max_tokens < self._earlier.max_tokens:

@@ -1,7 +1,8 @@
-"""Lets ``/abort_request`` find a later attempt of a request by the ID that its client knows.
+"""Lets ``/abort_request`` find a retried or resumed request by the ID that its client knows.
 
-An instance that has had an earlier attempt cannot use that ID again: SGLang refuses an ID that is in use, and aborts it once more
-two seconds after a stream has closed. So the attempt runs under an alias, which only an abort over HTTP matches.
+An instance that has already run the request cannot use that ID again: SGLang refuses an ID that is in use, and aborts it once
+more two seconds after a stream has closed. The new attempt therefore runs under an alias. Aborts that arrive over HTTP are
+extended to an ID's aliases, and SGLang's internal aborts are not.
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ def draw_alias(rid: str) -> str:
 
 
 def resolve_alias(alias: str) -> str:
-    """Return the ID for which ``alias`` stands, or ``alias`` itself if it is an ordinary ID."""
+    """Return the client's request ID from the internal ``alias`` of a retried request. Other IDs are returned unchanged."""
     match = _ALIAS.fullmatch(alias)
     return match[1] if match else alias
 
 
 def extend_aborts(app: App, manager: Any) -> App:
-    """Return ``app`` with an ``/abort_request`` that also ends the aliases of an ID. ``manager`` is its ``TokenizerManager``."""
+    """Wrap the ASGI ``app`` so that ``/abort_request`` also aborts retries of a request, which run under alias IDs.
+
+    ``manager`` is SGLang's ``TokenizerManager``.
+    """
 
     def abort(original: Callable[..., None], /, rid: str = "", abort_all: bool = False) -> None:
         original(rid, abort_all)
@@ -38,7 +42,9 @@ def extend_aborts(app: App, manager: Any) -> App:
             prefix = _get_prefix(rid)
             for alias in [each for each in manager.rid_to_state if each.startswith(prefix)]:
                 original(alias)
-            original(prefix)  # With several API servers, SGLang passes an unknown ID to the schedulers, which match prefixes.
+            # Also abort by prefix, to reach aliases that another API server submitted. With several API servers, SGLang passes an
+            # unknown ID on to the schedulers, which match it as a prefix.
+            original(prefix)
 
     async def serve(scope: Message, receive: Receive, send: Send) -> None:
         token = _is_http_abort.set(scope.get("path", "").endswith("/abort_request"))
@@ -52,5 +58,8 @@ def extend_aborts(app: App, manager: Any) -> App:
 
 
 def _get_prefix(rid: str) -> str:
-    """Return the prefix of a request ID's aliases. It includes the ID's length, so that it matches no longer ID's aliases."""
+    """Return the prefix of the alias IDs under which retries of the request ``rid`` run.
+
+    It includes the length of ``rid``, so that it cannot match the aliases of another ID that starts with ``rid``.
+    """
     return f"kvferry-{len(rid)}-{rid}-"

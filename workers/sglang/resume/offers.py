@@ -1,4 +1,4 @@
-"""Asks the schedulers for an offer of a running request's KV, in the API server."""
+"""Lets the API server ask its schedulers to make a running request's KV available for another instance to fetch."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from kvferry.workers.sglang.compat import moves as compat
 
 __all__ = ["Offers"]
 
-# The wait for an offer needs a timeout, because no scheduler answers if the request has just ended.
+# How long to wait for the schedulers to make a request's KV available. None of them answers if the request has just ended.
 _ANSWER_SECONDS = 4.0
 _POLL_SECONDS = 0.005
 
 
 class Offers:
-    """Requests offers of running requests' KV from the schedulers of a ``TokenizerManager``, and awaits their replies."""
+    """Asks a ``TokenizerManager``'s schedulers for *offers*, which say where another instance can fetch a request's KV."""
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager
@@ -28,9 +28,10 @@ class Offers:
         compat.observe_answers(manager, self._take_answer)
 
     async def request(self, state: Any) -> Offer | None:
-        """Return an offer of the KV of the request with this ``ReqState``, or None.
+        """Make a running request's KV available to another instance. Return where to fetch it, or None if that fails.
 
-        Wait until the state has the offered tokens.
+        ``state`` is SGLang's ``ReqState`` of the request. The call also waits until ``state`` has received the output tokens that
+        the scheduler had sent when it replied.
         """
         name = f"move-{secrets.token_hex(16)}"
         offer = None
@@ -40,13 +41,14 @@ class Offers:
                 async with asyncio.timeout(_ANSWER_SECONDS):
                     compat.send_order(self._manager, name, state.obj.rid)
                     offer = msgspec.json.decode(await answer, type=Offer)
-                    # The tokens arrive later, through the detokenizer. They are polled for, because SGLang signals only the end
-                    # of a request that does not stream.
+                    # Output tokens pass through the detokenizer, and so arrive after the scheduler's reply. Poll for them,
+                    # because for a non-streaming request SGLang signals only the end.
                     while len(state.output_ids) < offer.num_output_tokens and not state.finished:  # noqa: ASYNC110
                         await asyncio.sleep(_POLL_SECONDS)
         finally:
             del self._answers[name]
-            # Cancel the request for a KV offer, because one that came late would suspend the running request for nothing.
+            # No scheduler has replied, so cancel the hand-off. If it started late, it could suspend the running request for
+            # nothing.
             if offer is None:
                 self.withdraw(name)
         return offer if offer and offer.addresses else None

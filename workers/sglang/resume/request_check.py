@@ -1,4 +1,4 @@
-"""Records what computes a request, and checks that a resumed one has the same prompt and settings, in the API server."""
+"""Records a request's weights, prompt and settings in the API server, and checks that they match when it resumes elsewhere."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, des
 
 
 class RequestCheck:
-    """Records and checks the prompt, settings and weights of the request with this ``stream``, HTTP ``path`` and ``body``."""
+    """Records one request's prompt, settings and weights. If it is resumed, checks them against its previous instance's."""
 
     def __init__(self, stream: Stream, settings: Settings, path: str, body: bytes) -> None:
         self.num_prompt_tokens = 0
@@ -38,19 +38,26 @@ class RequestCheck:
         self._changes: list[tuple[int, Computation]] = []
 
     def adopt(self, request: Any) -> None:
-        """Give a ``GenerateReqInput`` the earlier prompt and sampling settings, which SGLang then validates as usual."""
+        """Give a resumed request (a ``GenerateReqInput``) the prompt tokens and sampling settings of its previous instance.
+
+        SGLang then validates them as usual.
+        """
         if self._earlier is None:
             return
         if self._stream.earlier_prompt is not None:
             request.text = None
             request.input_ids = list(self._stream.earlier_prompt)
-        # The token limit is set after tokenization, because only the scheduler knows whether it fits.
+        # Clear max_new_tokens so that the API server does not validate it, since only the scheduler knows whether it fits.
+        # prepare() restores it after tokenization.
         request.sampling_params = request.sampling_params | {"max_new_tokens": None}
         if not self._is_prefill:
             request.sampling_params = adopt_sampling(request.sampling_params, self._earlier.sampling)
 
     def prepare(self, request: Any) -> bool:
-        """Add the parameters for resuming to a tokenized request. Return False if it differs from its earlier attempt."""
+        """Add what the scheduler needs to track or resume a tokenized request to its ``custom_params``.
+
+        Returns False if the request is resumed, and its prompt or settings differ from those on its previous instance.
+        """
         params = copy.copy(request.sampling_params)
         request.sampling_params = params
         self._params = params
@@ -91,7 +98,7 @@ class RequestCheck:
     def get_computation(self, num_output_tokens: int) -> Computation:
         """Return the model and settings that produced output token number ``num_output_tokens``.
 
-        Before the scheduler's first report the result names no weights, so no instance matches it.
+        Until the scheduler has reported which weights it uses, the result names none, so no instance would resume from it.
         """
         for start, computation in reversed(self._changes):
             if start <= num_output_tokens:

@@ -20,16 +20,17 @@ Result = dict[str, Any]
 
 
 class Results:
-    """Records and replays one sequence's results. The engine's results start at the first token, even for a resumed stream.
+    """Records one sequence's ``generate_request`` results, and replays a resumed stream's earlier output to SGLang's parsers.
 
-    Each has only its new text, tokens and log probabilities if ``is_incremental``, and otherwise all so far.
+    The engine's results start at the first output token, even for a resumed stream. Each result has only its new text, tokens and
+    log probabilities if ``is_incremental``, and otherwise all so far.
 
     SGLang merges the steps that pile up while its API server is busy, as it is during a replay. Its tool parsers drop the text
-    before a call if they get both in one result, so results are split again at the steps that :meth:`note_step` has reported.
+    before a call if they get both in one result, so results are split again at the original step boundaries.
 
     Attributes:
-        is_complete: The earlier outputs include the last token, and have been replayed.
-        get_computation: Returns what produced the last of a number of output tokens.
+        is_complete: Whether the previous instance had already finished the response, and all of it has been replayed.
+        get_computation: Given ``n``, returns the weights, adapter and settings that produced the ``n``-th output token.
     """
 
     def __init__(self, stream: Stream, *, is_incremental: bool) -> None:
@@ -40,9 +41,10 @@ class Results:
         self._earlier = stream.earlier_outputs
         self._cached = next((each.cached for each in self._earlier), None)
         self._earlier_text = "".join(each.text for each in self._earlier)
-        self._num_chars = self._num_tokens = 0  # These count the output that has been passed to SGLang's parsers.
+        self._num_chars = self._num_tokens = 0  # The output characters and tokens passed to SGLang's parsers so far.
         self._char_offset = self._token_offset = 0  # The engine's next result starts at these offsets in the output.
-        # These are the token and character offsets at which steps ended, for the steps that no result has covered yet.
+        # The (token, character) offsets in the output at which engine steps ended. A result that merges several steps is split
+        # there.
         self._step_ends: deque[tuple[int, int]] = deque()
         self._num_step_chars = 0
 
@@ -55,7 +57,7 @@ class Results:
         self._step_ends.append((num_output_tokens, self._num_step_chars))
 
     def keep_cache_hits(self, result: Result) -> Result:
-        """Report the cache hits of the stream's first attempt."""
+        """Set ``cached_tokens`` in ``result`` to the count from the request's first instance, so that resuming preserves it."""
         if self._cached is not None:
             result["meta_info"]["cached_tokens"] = self._cached[0]
         return result
@@ -64,7 +66,8 @@ class Results:
         """Record the engine's next result, and yield the results for SGLang's parsers, starting with any replayed ones."""
         reason = self.keep_cache_hits(result)["meta_info"].get("finish_reason")
         if reason and reason["type"] == "abort":
-            # A request without any output is not marked as failed, so the router retries it as usual.
+            # Mark an aborted stream as failed only if it has produced output. Otherwise the router retries it as an ordinary
+            # request.
             if self._cached or self._earlier:
                 self._stream.fail(int(reason.get("status_code") or 0), str(reason.get("message")))
             yield result
@@ -113,12 +116,13 @@ class Results:
         meta = result["meta_info"]
         reason = result["meta_info"].get("finish_reason")
         sources = _get_lists(result)
-        # Without incremental output, the token lists may have grown since this result was made.
+        # Cut the token lists at this result's own count. Without incremental output, SGLang may have appended to them since.
         end = meta["completion_tokens"] - self._token_offset
         lists = {name: each[self._num_tokens - self._token_offset : end] for name, each in sources.items()}
         text = result["text"][self._num_chars - self._char_offset :]
         tokens = lists["output_ids"]
-        # This instance's detokenizer may hold back text that the previous instance has already sent.
+        # This instance's detokenizer may hold back text that the previous instance has already sent. That instance's text is then
+        # used below, so that the output never shrinks.
         is_behind = self._char_offset + len(result["text"]) < self._num_chars
         if self._earlier and not (text or tokens or reason):
             return
@@ -142,7 +146,7 @@ class Results:
 
 
 def read_logprobs(chosen: Sequence[Any] | None, top: Sequence[Any] | None) -> list[Logprobs] | None:
-    """Return the candidates at each position, from SGLang's two lists. The chosen token comes first."""
+    """Merge SGLang's logprobs of the ``chosen`` and ``top`` tokens into one list per position, with the chosen token first."""
     if not chosen:
         return None
     return [
@@ -152,7 +156,7 @@ def read_logprobs(chosen: Sequence[Any] | None, top: Sequence[Any] | None) -> li
 
 
 def _get_lists(result: Result) -> dict[str, list[Any]]:
-    """Return the lists that have an item for each output token."""
+    """Return the per-token lists of an SGLang result by field name: its output IDs, and any log probabilities."""
     meta = result["meta_info"]
     return {"output_ids": result["output_ids"], **{name: meta[name] for name in (_CHOSEN, _TOP) if name in meta}}
 

@@ -38,9 +38,10 @@ _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callable[[str], None] = lambda _: None) -> None:
     """Add kvferry's middleware inside SGLang's own, and therefore behind its authentication. The server may already have started.
 
-    ``make_offer`` gets the ``ReqState`` of a request that is to move with its KV, and ``withdraw`` the name of its offer.
+    ``make_offer`` takes a running request's ``ReqState``, and makes its KV available for another instance to fetch. ``withdraw``
+    cancels that, given the name of the returned ``Offer``.
     """
-    server = sys.modules.get("sglang.srt.entrypoints.http_server")  # An offline engine has no HTTP server.
+    server = sys.modules.get("sglang.srt.entrypoints.http_server")  # This is None in an offline engine, which has no HTTP server.
     adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
         adapter.can_render = _add_rendering(server.app, manager)
@@ -49,14 +50,14 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
         app = TokenizeTimer(app, manager, "_send_one_request")
         servers = connect_servers(manager.config_value("tokenizer_worker_num"))
         if check_needs(OptionalFeature.LIVENESS, needs.LIVENESS):
-            # SGLang's own watchdog covers only a scheduler that runs a batch. It logs more detail, so the liveness check waits
-            # twice as long.
+            # SGLang's watchdog detects a hung scheduler only during a batch, so kvferry adds its own check. That waits twice as
+            # long, so that SGLang's watchdog, which logs more detail, fires first.
             app = LivenessMiddleware(app, servers, manager.get_internal_state, 2 * manager.config_value("watchdog_timeout"))
         server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
 
 
 def _add_feed(app: Any, manager: Any) -> bool:
-    """Let routers follow the prefix cache, and return whether they can."""
+    """Add the HTTP route that streams prefix cache changes to routers. Return False if this SGLang cannot support it."""
     if not check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
         return False
     from kvferry.workers.feed.route import add_feed_route
@@ -67,7 +68,7 @@ def _add_feed(app: Any, manager: Any) -> bool:
 
 
 def _add_rendering(app: Any, manager: Any) -> bool:
-    """Let routers ask for the tokens of a request, and return whether they can."""
+    """Add the HTTP route that gives routers a request's prompt tokens. Return False if this SGLang cannot support it."""
     if not check_needs(OptionalFeature.RENDERING, needs.RENDERING):
         return False
     from kvferry.workers.rendering import add_render_route  # The import is local, because the module needs Starlette.
@@ -86,7 +87,10 @@ class _Request:
 
 
 class ServerAdapter:
-    """The :class:`~kvferry.workers.resume.middleware.Adapter` for the SGLang whose FastAPI application has ``state``."""
+    """Gives kvferry's engine-independent middleware for resuming requests access to SGLang's API server.
+
+    It implements :class:`~kvferry.workers.resume.middleware.Adapter`. ``state`` is ``app.state`` of SGLang's FastAPI application.
+    """
 
     def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None, withdraw: Callable[[str], None]) -> None:
         self._manager = manager
@@ -115,20 +119,25 @@ class ServerAdapter:
         return features | {Feature.OFFERS} if self._make_offer else features
 
     def list_conditions(self) -> list[Feature]:
-        if self._manager.gracefully_exit:  # After SIGTERM, SGLang waits for its requests by itself.
+        # After SIGTERM, SGLang itself waits for its requests to end, so it is enough to tell routers that the instance is
+        # leaving.
+        if self._manager.gracefully_exit:
             return [Feature.LEAVING]
         return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]
 
     def can_record(self, path: str) -> bool:
-        """Return whether responses on ``path`` can be resumed. One that calls the server's own tools would call them again."""
+        """Return whether responses on the HTTP ``path`` can be resumed on another instance.
+
+        With a tool server, those on ``/v1/responses`` cannot, because resuming would run their tool calls again.
+        """
         responses = getattr(self._state, "openai_serving_responses", None)
         return not (path.endswith("/v1/responses") and getattr(responses, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
         """Return the output so far of a request that does not stream, or None.
 
-        It may lag: the API server gets such a request's tokens only in batches of 50, when its KV is offered, and when it
-        resumes.
+        It may lag: the API server gets such a request's tokens only in batches of 50, when its KV is made available to another
+        instance, and when it resumes.
         """
         if (state := self._find_state(stream)) is None or not state.output_ids:
             return None
@@ -148,7 +157,11 @@ class ServerAdapter:
         return offer
 
     def note_event(self, stream: Stream, event: bytes) -> None:
-        """Do nothing. Stored responses need no new IDs, because routers do not let clients refer to them on SGLang."""
+        """Ignore a server-sent event of the response.
+
+        The hook lets an engine update the IDs of stored Responses API results. SGLang does not need that, because routers do not
+        let clients refer to its stored responses.
+        """
 
     def _keep_model_name(self) -> None:
         """Keep the served model name valid on ``/v1/responses``.
@@ -164,7 +177,7 @@ class ServerAdapter:
         intercept(responses, "_known_model_names", lambda list_names: {name, *list_names()})
 
     def _find_state(self, stream: Stream) -> Any:
-        """Return the ``ReqState`` of a request that the schedulers have, or None."""
+        """Return SGLang's ``ReqState`` for ``stream``, or None if the request is not submitted yet or has finished."""
         request = self._requests.get(stream)
         return None if request is None or request.state is None or request.state.finished else request.state
 
@@ -172,7 +185,7 @@ class ServerAdapter:
         drop_forged_params(obj.sampling_params)
         stream = CURRENT.get()
         has_alias = _assign_alias(obj, stream, is_retry=RETRY_HEADER in getattr(request, "headers", ()))
-        # SGLang's generator reads the request only once it is iterated, so it can still be edited.
+        # SGLang's generator reads obj only once it is iterated, so _run() can still edit the request after this call.
         generated = original(obj, request)
         if has_alias:
             generated = _restore_ids(generated)
@@ -202,11 +215,13 @@ class ServerAdapter:
             await original(tokenized)
             return
         if not request.check.prepare(tokenized):
-            # The abort makes SGLang end the refused request instead of sending it, and free its media.
+            # The request cannot resume here. Aborting it makes SGLang end it and free its media, instead of sending it to the
+            # scheduler.
             self._manager.abort_request(tokenized.rid)
         request.state = state
         state.kvferry_check = request.check
-        # Step boundaries are needed only by tool and reasoning parsers, for which merged steps must be split again.
+        # SGLang may merge several engine steps into one result. Only tool and reasoning parsers need those split again, so record
+        # the step boundaries only for them.
         if state.obj.stream and self._settings.has_parsers:
             _observe_steps(state, request.results)
         await original(tokenized)
@@ -214,10 +229,13 @@ class ServerAdapter:
 
 
 def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
-    """Give a request an alias of the ID that its client knows, unless it can run under that ID. Return whether it has one."""
+    """Give a retried or resumed request a unique internal ID that embeds the ID that its client knows.
+
+    Returns whether the ID was replaced. It is not if the request can run under the client's ID itself.
+    """
     known = stream.earlier_ids[0].strip('"') if stream and stream.earlier_ids else None
     if known and known != obj.rid and not _is_client_id(obj.rid, known):
-        # Use an alias of the ID that the previous instance generated, because that is the one that the client knows.
+        # Derive the internal ID from the request ID that the previous instance generated, because the client knows only that one.
         obj.rid = draw_alias(known)
     elif is_retry and obj.rid:
         obj.rid = draw_alias(obj.rid) if isinstance(obj.rid, str) else [draw_alias(each) for each in obj.rid]
@@ -227,12 +245,18 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
 
 
 def _is_client_id(rid: object, known: str) -> bool:
-    """Return whether the client chose the request ID. Only the Responses API generates one before it submits a request."""
+    """Return whether the client chose the request ID ``rid``. ``known`` is the ID that the client saw in the response.
+
+    An ID that is already set comes from the client, except on the Responses API, where SGLang generates one ("resp_...").
+    """
     return rid is not None and not known.startswith("resp_")
 
 
 def _observe_steps(state: Any, results: Results) -> None:
-    """Record each step's boundary when the next step arrives in a ``ReqState``, which is when SGLang could merge the two."""
+    """Patch a ``ReqState`` to tell ``results`` where each engine step's output ends, so that merged steps can be split again.
+
+    A step is reported when the next one arrives, because only then can SGLang merge the two.
+    """
     # Avoid a reference cycle, which would keep the prompt in memory until the next garbage collection.
     append_text = WeakMethod(state.append_text)
     tokens = state.output_ids
@@ -252,7 +276,7 @@ def _observe_steps(state: Any, results: Results) -> None:
 def _take_reports(
     original: Callable[..., None], /, meta_info: dict[str, Any], state: Any, info: dict[str, Any], index: int, *args: Any
 ) -> None:
-    """Take the scheduler's weight reports out of a batch's ``customized_info``, which SGLang would show to clients."""
+    """Consume the scheduler's reports of which weights it used, and remove them from ``customized_info``, which clients see."""
     if TRAIL_KEY in info and (check := getattr(state, "kvferry_check", None)):
         for report in info[TRAIL_KEY][index] or ():
             check.note_report(meta_info, msgspec.json.decode(report, type=ComputationReport))
@@ -282,8 +306,8 @@ async def _follow(stream: Stream, results: Results, generated: AsyncGenerator[An
             if has_started:
                 stream.fail(500, type(error).__name__)
             elif stream.events.num_repeats or stream.earlier_outputs:
-                # A resumed stream is marked as failed even before its first result, because some routes have already started
-                # their response.
+                # Record the failure of a resumed stream even before its first result, because some of SGLang's HTTP handlers have
+                # already started their response by then.
                 is_invalid = isinstance(error, ValueError)
                 stream.fail(400 if is_invalid else 500, str(error) if is_invalid else type(error).__name__)
             raise

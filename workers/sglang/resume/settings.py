@@ -28,7 +28,10 @@ _WATERMARK_HASH_ROUNDS = 200_000
 
 
 class _Sampling(msgspec.Struct):
-    """The fields of ``SamplingParams`` that a resumed request carries along. ``--preferred-sampling-params`` can set each."""
+    """The ``SamplingParams`` fields that a resumed request takes from its previous instance.
+
+    The request body does not determine them, because each server's ``--preferred-sampling-params`` can set other defaults.
+    """
 
     temperature: float | None = None
     top_p: float | None = None
@@ -110,14 +113,14 @@ class Settings:
         return {name: value for name, value in settings.items() if value}
 
     def _read(self, name: str) -> str:
-        """Return an option as text, which is empty if it is off or this release does not have it."""
+        """Return an SGLang server option as text, which is empty if it is off or the installed SGLang does not have it."""
         try:
             return str(self._manager.config_value(name) or "")
         except ValueError:
             return ""
 
     def _hash_watermark(self) -> str:
-        """Hash the watermark settings. The hash is deliberately slow, because the keys are secret and may be short."""
+        """Hash SGLang's text watermarking options. The hash is slow on purpose, as they include secret keys that may be short."""
         if not self._read("enable_watermark"):
             return ""
         options = [self._read(f"watermark_{name}") for name in _WATERMARK_OPTIONS.split()]
@@ -127,5 +130,6 @@ class Settings:
 def _hash_vocabulary(tokenizer: Any) -> str:
     try:
         return hash_values(sorted(tokenizer.get_vocab().items()))
-    except (AttributeError, NotImplementedError):  # The server has no tokenizer, or one that cannot list its tokens.
+    except (AttributeError, NotImplementedError):
+        # The server has no tokenizer, or one that cannot list its tokens, so instances compare only its class name.
         return type(tokenizer).__name__

@@ -22,7 +22,10 @@ __all__ = ["ensure_sidecar"]
 
 @cache
 def ensure_sidecar() -> str:
-    """Return the socket directory of this rank's sidecar, which the host's first rank starts if asked. Raises ConfigError."""
+    """Return the socket directory of this rank's sidecar. If ``KVFERRY_SIDECAR`` is on, the host's first rank starts it.
+
+    Raises ConfigError if that variable is invalid or the sidecar cannot start.
+    """
     if (options := _read_setting()) is None:
         return get_socket_dir()
     needs.require(needs.MANAGED_SIDECAR)

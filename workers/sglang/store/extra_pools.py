@@ -1,7 +1,7 @@
-"""Stores the pages of HiCache's further host pools, such as windows, recurrent states and indexers, in blocks of the KV's size.
+"""Stores the pages of HiCache's additional host pools, such as sliding windows, recurrent states and sparse-attention indexers.
 
-A stored page has the heads or ranks of a host one after another, and takes as many blocks as it needs. That order and the keys
-are stored data.
+They use store blocks of the same size as the main KV, and a page takes as many blocks as it needs. A stored page concatenates the
+data of a host's ranks, by head or else by rank. Stored data depends on that order and on the keys, so neither may change.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _MAX_CALL_BYTES = 64 << 20
 
 
 class ExtraPool:
-    """Stores one rank's pages of an additional host pool, in blocks that ``num_ranks`` ranks write together.
+    """Stores one rank's pages of an additional HiCache host pool, such as Mamba states. ``num_ranks`` ranks share each page.
 
     Each method returns the number of leading pages that it has found or copied, or raises KvferryError.
 
-    ``draft`` identifies the server's draft model, whose layers any pool may have.
+    ``draft`` identifies the server's draft model. It is hashed into the keys, because any pool may hold its layers.
     """
 
     def __init__(self, client: PartClient, config: Any, name: str, pool: Any, num_ranks: int, draft: str = "") -> None:
@@ -50,7 +50,7 @@ class ExtraPool:
         whole_bytes = self._pages.nbytes * self._share.num_parts
         self._blocks_per_page = -(-whole_bytes // self._block_bytes)
         self._start = self._pages.nbytes * self._share.part
-        # Whether this is the last rank to share the blocks, which also zeroes the unused end of the last one.
+        # The rank with the last slice of a stored page also writes the zeros that pad the page to whole blocks.
         is_last = self._share.part == self._share.num_parts - 1
         self._part_bytes = self._blocks_per_page * self._block_bytes - self._start if is_last else self._pages.nbytes
         index, size = locate_shard(self._share)
@@ -78,7 +78,10 @@ class ExtraPool:
         return num_read
 
     def _split(self, keys: Sequence[str], host_indices: Any) -> Iterator[tuple[Sequence[str], Indices, _Parts]]:
-        """Yield the keys in batches that are equal on all ranks, each with its host pages and a zeroed buffer."""
+        """Split ``keys`` into batches of bounded size, and yield (keys, host page numbers, zeroed copy buffer) for each.
+
+        All ranks split at the same points, because they write each batch's blocks together.
+        """
         size = max(1, _MAX_CALL_BYTES // (self._blocks_per_page * self._block_bytes))
         pages = list_pages(self._pool, host_indices, len(keys))
         for first in range(0, len(keys), size):
@@ -88,13 +91,16 @@ class ExtraPool:
 
 
 def _name_dtypes(pool: Any) -> str:
-    """Name the types of a pool's values. The ``dtype`` of a recurrent pool is only that of its convolution."""
+    """Return a host pool's dtypes as text. A Mamba pool has two, because its ``dtype`` covers only the convolution state."""
     return f"{pool.dtype} {pool.temporal_buffer.dtype}" if hasattr(pool, "temporal_buffer") else str(pool.dtype)
 
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """One rank's bytes of some stored pages. Each of ``rows`` belongs at the offset ``start`` of its page."""
+    """Copies one rank's slice of several pages to or from store blocks.
+
+    ``rows[i]`` has the rank's bytes of page ``i``, which lie at byte ``start`` of that page's concatenated blocks.
+    """
 
     rows: Bytes
     start: int
@@ -117,7 +123,10 @@ class _Parts:
 
 
 class _HeadPages:
-    """Copies pages between flat rows of ``nbytes``, ordered by head, and ``spans`` shaped ``[pages, heads, rows, bytes]``."""
+    """Copies a host pool's pages to or from a flat buffer, in which each page takes ``nbytes`` and is ordered by head.
+
+    ``spans`` are views of the host pool, each shaped ``[pages, heads, rows, bytes]``.
+    """
 
     def __init__(self, spans: Sequence[Bytes]) -> None:
         self._spans = spans
@@ -139,7 +148,7 @@ class _HeadPages:
 
 
 class _FlatPages:
-    """Copies the pages of a host pool whose heads are unknown, in SGLang's own flat form of ``nbytes`` bytes."""
+    """Copies the pages of a host pool that cannot be split by head, as SGLang's flat data pages of ``nbytes`` bytes each."""
 
     def __init__(self, pool: Any) -> None:
         page = pool.get_dummy_flat_data_page()

@@ -1,7 +1,8 @@
-"""Decides what the ranks of a host have in common in each of HiCache's host pools, and in which format they store it.
+"""Decides how the ranks of a host divide the stored pages of each HiCache host pool, and in which format they store them.
 
-Ranks share a store pool whose blocks are the pages of one rank with all of their heads. If that is every head, they are the
-pages of a server without tensor parallelism, under the same keys, so servers of different sizes share them.
+The ranks share one store pool, in which a block looks like the page of a single rank that holds all their KV heads. If they have
+all the model's heads, the blocks and keys equal those of a server without tensor parallelism, so servers of different TP sizes
+can share them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Sharding(Enum):
     """How tensor parallelism divides a host pool."""
 
     ATTENTION = auto()
-    """The pool is sharded by KV heads if it has any, and otherwise like the main pool."""
+    """A pool of K and V is sharded by KV head. Any other, such as an MLA latent, is replicated if the main KV pool is."""
     REPLICATED = auto()
     RECURRENT = auto()
     """The pool has recurrent states, which are sharded by heads if SGLang describes their sharding."""
@@ -61,7 +62,8 @@ def count_host_ranks(config: Any) -> int:
 def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share | None:
     """Return which part of a block this rank writes when ``num_ranks`` ranks store a pool together, or None if they cannot.
 
-    Only the heads of the share's layout have a meaning. A replicated pool has one.
+    The result's ``layout`` describes only how heads are divided among ranks, and its other dimensions are placeholders. A
+    replicated pool counts as one head.
     """
     sharding = POOLS.get(name, Sharding.PER_RANK)
     size = config.tp_size
@@ -92,7 +94,10 @@ def share_by_rank(config: Any, num_ranks: int = 1) -> Share:
 
 
 def locate_shard(share: Share) -> tuple[int, int]:
-    """Return the TP rank and TP size at which a single rank would hold the heads of all ranks in ``share``."""
+    """Treat the ranks that share a store pool as one merged rank, and return its (TP rank, TP size).
+
+    For example, ranks 4 to 7 of 8, each with different KV heads, give (1, 2).
+    """
     whole = share.pool_layout
     return whole.tp_rank // whole.head_copies, whole.tp_size // whole.head_copies
 
@@ -110,14 +115,19 @@ class KVFormat:
         return self.build_spec(*locate_shard(share), share.num_parts)
 
     def list_shards(self, share: Share) -> list[KVSpec]:
-        """Return the per-rank specs under which earlier releases stored each part of a block."""
-        if len({span[0].size for span in self.spans}) > 1:  # Earlier releases did not support pages whose spans differ in size.
+        """Return the specs under which earlier kvferry versions stored each rank's slice of a block, to convert that data."""
+        # Earlier kvferry versions could not store pages whose contiguous parts differ in size, so there is no old data to
+        # convert.
+        if len({span[0].size for span in self.spans}) > 1:
             return []
         first = self.config.tp_rank - share.index
         return [self.build_spec(first + part * share.num_copies, self.config.tp_size) for part in range(share.num_parts)]
 
     def build_spec(self, rank: int, size: int, num_parts: int = 1) -> KVSpec:
-        """Return the spec of TP rank ``rank`` of ``size``, whose pages are ``num_parts`` times as large as this rank's."""
+        """Return the ``KVSpec`` for storing pages as TP rank ``rank`` at TP size ``size``.
+
+        Each stored block combines the pages of ``num_parts`` actual ranks.
+        """
         config = self.config
         pool = self.pool
         sizes = [span[0].size for span in self.spans]
@@ -145,7 +155,7 @@ def _count_copies(name: str, pool: Any, tp_size: int) -> int:
 
     Assuming 1 is safe, and costs only memory and the hits at other TP sizes.
     """
-    # The pool may have draft layers, whose number of heads is unknown.
+    # Replication is inferred only for a pool with one head per rank and no draft model layers, whose total head count is unknown.
     if pool.head_num > 1 or name not in ("kv", "swa") or pool.layer_num != pool.target_layer_num:
         return 1
     num_heads = count_model_heads(is_window=name == "swa")

@@ -17,12 +17,15 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["KVPages", "count_rows", "list_pages", "view_heads", "view_host_pool", "view_states"]
 
-# Blocks have this size if the main pool has no bytes, as in DeepSeek V4. Stored keys depend on it.
+# The store's block size if HiCache's main host pool holds no data itself, as for DeepSeek V4. Stored keys depend on it.
 _MARKER_BYTES = 64 << 10
 
 
 def count_rows(pool: Any) -> int:
-    """Return the number of rows, each with all the rank's heads, in a contiguous span of a page, or 0 if that is unknown."""
+    """Return how often the head axis repeats in each contiguous part of a host pool's page, or 0 if the layout is unknown.
+
+    Each repetition is a *row*, which has data of all this rank's KV heads.
+    """
     # Require the exact pool classes, because their subclasses add scales or rearrange pages.
     if type(pool).__name__ not in ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost") or pool.storage_format_tag:
         return 0
@@ -32,9 +35,10 @@ def count_rows(pool: Any) -> int:
 
 
 def view_host_pool(pool: Any) -> list[Bytes]:
-    """Return one array ``[pages, rows, bytes]`` for each of the contiguous spans that make up a page.
+    """Return one view ``[pages, rows, bytes]`` for each contiguous part (span) of a HiCache host pool's pages.
 
-    A pool that only numbers the pages of others gets a span of zeros, whose block marks a page as stored.
+    A row has data of all this rank's heads. A pool that holds no data, and only allocates page numbers for other pools, gets one
+    span of zeros. Storing those zeros marks a page as present.
 
     Raises:
         LayoutMismatchError: The spans are not evenly spaced, or are not all in the pool's buffers.
@@ -67,18 +71,21 @@ def view_host_pool(pool: Any) -> list[Bytes]:
 
 
 def view_heads(pool: Any) -> list[Bytes]:
-    """Return the spans of a pool of K and V as ``[pages, heads, rows, bytes]``, with one head if they cannot be told apart."""
+    """View each contiguous part of a K/V host pool's pages as ``[pages, heads, rows, bytes]``.
+
+    If the position of the heads in the pool's layout is unknown, all data counts as one head.
+    """
     return [_move_heads(span, pool.head_num if count_rows(pool) else 1) for span in view_host_pool(pool)]
 
 
 def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list[Bytes]:
-    """Return a pool of recurrent states as :func:`view_heads` does, or nothing if their sharding is unknown.
+    """View a host pool of recurrent states as arrays ``[pages, heads, rows, bytes]``. Return [] if their sharding is unknown.
 
-    A head is here the smallest share of all states that any tensor-parallel size could give to a rank. ``sections`` has the
-    sizes of the separately sharded sections of the convolution's channels, and ``axis`` is the axis of those in its state.
+    A head here is the smallest slice of the states that any TP size could give to a rank. The convolution state's channels
+    consist of separately sharded sections with the sizes ``sections``, and ``axis`` is that state's channel axis.
     """
     device = pool.buffer_info
-    # If the device's states are contiguous, the host pool has their bytes in the same order.
+    # The byte order in the host pool is known only if the device's states are contiguous, in which case it is the same.
     is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))
     if not (sections and is_dense and pool.temporal_buffer.numel()) or len(pool.conv_buffer) > 1 or pool.slot_state_buffers:
         return []
@@ -101,7 +108,7 @@ def list_pages(pool: Any, host_indices: Any, num_pages: int) -> Indices:
 
 @dataclass(frozen=True, slots=True)
 class KVPages:
-    """Copies ``pages`` of the main host pool to or from this rank's part of stored blocks, as ``share`` divides them."""
+    """Copies ``pages`` of HiCache's main host pool to or from store blocks. ``share`` selects this rank's slice of each block."""
 
     spans: Sequence[Bytes]
     pages: Indices

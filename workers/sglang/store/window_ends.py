@@ -1,4 +1,4 @@
-"""Finds the prefixes of a prompt at whose end a window or a recurrent state is stored. Pure (no I/O)."""
+"""Finds the prefix lengths at which the store has a prompt's sliding-window KV or recurrent state. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ from collections.abc import Callable, Sequence
 
 __all__ = ["find_window_ends"]
 
-# Only this many prefixes are looked for, because each lookup costs a round trip. SGLang picks the longest prefix that all ranks
-# and pools have, which is nearly always among them.
+# The search stops after finding this many usable prefix lengths, because each lookup costs a round trip. SGLang picks the longest
+# prefix that all ranks and pools have, which is nearly always among them.
 _MAX_WINDOW_ENDS = 4
-# A miss in the object store takes tens of milliseconds, and a search for a state can have one for each page.
+# Only this many lookups of a search include the object store. A miss there takes tens of milliseconds, and a search for a
+# recurrent state can miss once per page.
 _MAX_FULL_LOOKUPS = 4
 
 _Lookup = Callable[[Sequence[str]], int]
 
 
 def find_window_ends(keys: Sequence[str], window: int, lookup: _Lookup, quick_lookup: _Lookup | None = None) -> set[int]:
-    """Return the longest few prefixes of ``keys`` whose last ``window`` pages are stored. ``lookup`` counts leading hits.
+    """Return the lengths, in pages, of the longest few prefixes of ``keys`` whose last ``window`` pages are all stored.
 
-    ``quick_lookup`` leaves out the object store. It takes over after a few misses, or once a prefix has been found.
+    ``lookup`` returns how many leading keys of its argument are stored. ``quick_lookup`` does the same without the slow object
+    store, and is used instead after a few misses, or once a prefix has been found.
     """
     ends = set[int]()
     end = len(keys)
