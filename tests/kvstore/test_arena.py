@@ -40,7 +40,7 @@ def serve_once(path: Path, arena: Arena | None) -> threading.Thread:
     return thread
 
 
-def test_both_ends_see_the_same_bytes(tmp_path: Path) -> None:
+def test_creator_and_attacher_of_an_arena_share_the_same_memory(tmp_path: Path) -> None:
     ours = create_arena(MIB + 1, None)
     thread = serve_once(tmp_path / "memory.sock", ours)
     memory = attach_arena(tmp_path / "memory.sock", ours.size, 3, 60)
@@ -188,7 +188,7 @@ def test_a_mount_without_unnamed_files_still_leaves_no_name(tmp_path: Path, monk
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_mount_too_small_is_named_with_both_sizes() -> None:
+def test_error_for_a_mount_that_is_too_small_states_the_needed_and_free_sizes() -> None:
     room = os.statvfs("/dev/shm")
     asked = room.f_bavail * room.f_frsize + 64 * MIB
     with pytest.raises(MemoryUnavailableError, match=r"needs .* MiB in /dev/shm.*MiB are free.*--pool-bytes.*enlarge the mount"):
@@ -218,7 +218,7 @@ def test_where_memfd_is_forbidden_an_unnamed_file_in_dev_shm_serves(
     arena.close()
 
 
-def test_huge_pages_that_turn_out_to_be_missing_are_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_uses_normal_pages_if_huge_page_allocation_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arena_module, "free_huge_pages", lambda: HugePages(2 * MIB, 1 << 40))
     monkeypatch.setattr(os, "memfd_create", partial(_no_huge, os.memfd_create))
     arena = create_arena(MIB, None)
@@ -287,7 +287,7 @@ def test_tightest_limit_of_the_host_and_enclosing_cgroups_applies(tmp_path: Path
     assert available_memory(tmp_path) == Available(1300, f"the memory cgroup {mount / 'a'}")
 
 
-def test_version_one_cgroups_count_too(tmp_path: Path) -> None:
+def test_available_memory_respects_cgroup_v1_limits(tmp_path: Path) -> None:
     machine(tmp_path, 1000, "4:memory:/box\n0::/\n")
     mount = tmp_path / "sys/fs/cgroup/memory"
     group(mount, "memory.limit_in_bytes", "7000", "memory.usage_in_bytes", 7500, "total_inactive_file", 100)
@@ -310,6 +310,6 @@ def test_active_page_cache_is_reclaimable_but_shared_memory_is_not(tmp_path, cgr
     assert available_memory(tmp_path).size == 90 << 30
 
 
-def test_free_huge_pages_leave_out_reserved_ones(tmp_path: Path) -> None:
+def test_free_huge_page_count_excludes_reserved_pages(tmp_path: Path) -> None:
     machine(tmp_path, 1, "")
     assert free_huge_pages(tmp_path) == HugePages(2048 * 1024, 5)

@@ -22,7 +22,7 @@ UNSIZED_HUGETLBFS = SimpleNamespace(f_bsize=2 << 20, f_frsize=2 << 20, f_blocks=
     ("owner", "mode", "expected"),
     [(0, 0o777, "sidecar"), (0, 0o2777, "sidecar"), (0, 0o1777, "sidecar"), (0, 0o700, ""), (0, 0o755, ""), (10001, 0o777, "")],
 )
-def test_only_a_volume_root_gets_a_subdirectory(tmp_path, owner, mode, expected):
+def test_socket_directory_gets_a_subdirectory_only_if_it_is_a_volume_root(tmp_path, owner, mode, expected):
     os.chown(tmp_path, owner, 0)
     tmp_path.chmod(mode)
     assert resolve_socket_dir(tmp_path) == tmp_path / expected
@@ -42,7 +42,7 @@ def test_engine_socket_is_opened_only_in_a_private_directory(tmp_path, name, mod
     assert stat.S_IMODE((tmp_path / "s").stat().st_mode) == expected
 
 
-def test_denied_directory_is_named_with_its_owner(tmp_path):
+def test_permission_error_names_the_private_directory_and_its_owner(tmp_path):
     assert explain_denied(tmp_path) is None
     assert explain_denied(tmp_path / "missing") is None
     with mock.patch("os.access", lambda path, *_, **__: path != tmp_path):

@@ -61,18 +61,18 @@ def require_policies():
         (({0: "0", 1: "1", 2: "2", 3: "3"}, "0-3", "0,2"), 1, [], [0, 2]),
     ],
 )
-def test_pools_get_allowed_nodes_with_cpus_and_memory(tmp_path, host, gpu_node, own, shared):
+def test_pools_are_placed_only_on_allowed_numa_nodes_that_have_cpus_and_memory(tmp_path, host, gpu_node, own, shared):
     nodes = model_host(tmp_path, *host)
     chosen = [[node.number for node in choose_nodes(nodes, gpu_node, is_shared=each)] for each in (False, True)]
     assert chosen == [own, shared]
 
 
-def test_topology_is_read_or_ignored(tmp_path):
+def test_numa_nodes_are_read_from_sysfs_and_are_empty_if_it_lacks_them(tmp_path):
     assert list_nodes(tmp_path) == []
     assert model_host(tmp_path, TWO_SOCKETS)[1] == (1, {*range(48, 96), *range(144, 192)})
 
 
-def test_chunks_alternate_between_nodes_and_are_filled_at_once(monkeypatch):
+def test_memory_chunks_alternate_between_numa_nodes_and_are_populated_in_parallel(monkeypatch):
     nodes = [NumaNode(each, frozenset()) for each in (0, 2, 3)]
     local = threading.local()
     placed = {}
@@ -106,12 +106,12 @@ def test_arena_is_allocated_on_its_numa_node_without_changing_the_callers_policy
     assert (read_policy(), os.sched_getaffinity(0)) == ("default", cpus)
 
 
-def test_node_that_the_kernel_refuses_still_gives_an_arena():
+def test_arena_is_allocated_even_if_the_kernel_refuses_its_numa_node():
     with closing(arena.create_arena(MIB, None, nodes=[NumaNode(1000, frozenset({100_000}))])) as created:
         assert os.fstat(created.fd).st_blocks * 512 >= MIB
 
 
-def test_operators_policy_is_left_alone_until_it_is_reset():
+def test_numa_placement_is_disabled_while_an_inherited_memory_policy_is_set():
     node = require_policies()
 
     def run():
@@ -138,7 +138,7 @@ def deny_policy_calls():
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the filter has the system call numbers of x86-64")
-def test_cpus_place_the_pages_where_policies_are_denied():
+def test_numa_placement_uses_cpu_affinity_if_memory_policy_calls_are_denied():
     node = require_policies()
     cpu = max(node.cpus & os.sched_getaffinity(0))
 

@@ -45,7 +45,9 @@ NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", 
     cached=st.integers(0, 30),
     owed=st.integers(0, 30),
 )
-def test_span_is_clipped_to_the_uncached_tokens_of_its_grant(first: int, count: int, layers: int, cached: int, owed: int) -> None:
+def test_page_range_is_clipped_to_the_uncached_tokens_of_its_grant(
+    first: int, count: int, layers: int, cached: int, owed: int
+) -> None:
     grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (), cached + owed, cached)
     part = clip_span(PagesReady(5, layers, first, count), grant)
     expected = [t for t in range(first, first + count) if cached <= t < cached + owed] if layers else []
@@ -109,7 +111,7 @@ async def test_announcer_survives_a_directory_outage_and_logs_it_once(
     await announcer.withdraw()  # does not wait for ever
 
 
-async def test_a_change_is_announced_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_change_is_announced_to_the_directory_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announcer_module, "ANNOUNCE_SECONDS", 1000.0)
     directory = FlakyDirectory()
     announcer = Announcer(directory, lambda: NODE)
@@ -183,7 +185,7 @@ async def test_request_for_memory_waits_while_descriptors_are_exhausted(
     arena.close()
 
 
-async def test_work_waits_while_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_background_call_is_retried_until_its_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk whose work failed would be given up, and a pool that could not be closed would let no other worker in."""
     start = threading.Thread.start
     refused: list[threading.Thread] = []

@@ -146,7 +146,7 @@ async def test_ranks_share_one_control_and_data_address(sizes, max_tp_size, path
             await call(node.control, api.GET_HANDOFF, "declined")
 
 
-async def test_listen_setting_keeps_the_engine_listener(tmp_path):
+async def test_engine_with_the_listen_setting_serves_handoffs_on_its_own_address(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         await cluster.sidecar("p")
         await cluster.sidecar("d")
@@ -175,7 +175,7 @@ async def test_engine_and_pools_are_announced(tmp_path):
         assert node.describe().engine.worker.fingerprint.revision == "r2"
 
 
-async def test_an_engine_that_has_shut_down_does_not_keep_the_arena(tmp_path):
+async def test_engine_shutdown_closes_the_descriptors_of_the_shared_memory_arena(tmp_path):
     def list_arenas():
         gc.collect()
         return {fd.stat().st_ino for fd in FilePath("/proc/self/fd").iterdir() if "kvferry-arena" in str(fd.resolve())}
@@ -213,7 +213,7 @@ async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatc
     assert threading.current_thread() not in threads
 
 
-async def test_default_arena_grows_to_the_kv_cache(tmp_path, monkeypatch):
+async def test_default_arena_grows_to_the_size_of_the_kv_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(sidecar_module, "DEFAULT_POOL_BYTES", POOL_BYTES)
     large = replace(LAYOUT, heads=4, blocks=200)
     async with cluster_in(tmp_path) as cluster:
@@ -300,13 +300,13 @@ async def test_bad_handshakes_do_not_block_the_shared_data_port(tmp_path):
         await eventually(is_counted, "counted")
 
 
-def test_sidecar_and_connector_agree_without_options():
+def test_sidecar_and_connector_have_the_same_default_socket_directory():
     assert parse(DaemonConfig, [], {}, prog="daemon").socket_dir == settings_of({}, ranks=8).socket_dir
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["tcp", "shm"])
-async def test_released_daemons_hand_off_to_a_sidecar_and_back(path, tmp_path):
+async def test_sidecars_of_an_earlier_and_the_current_release_hand_off_in_both_directions(path, tmp_path):
     within = released.check_out(tmp_path / "released")
     async with cluster_in(tmp_path) as cluster:
         for rank in range(2):

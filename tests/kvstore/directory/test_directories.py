@@ -119,7 +119,7 @@ async def test_announced_node_is_listed_with_all_its_fields(fresh: Opened) -> No
     assert await fresh.directory.nodes() == await fresh.other.nodes() == (node("a", worker=None), B)
 
 
-async def test_a_later_announcement_replaces_and_renews(fresh: Opened) -> None:
+async def test_later_announcement_replaces_the_nodes_entry_and_renews_its_expiry(fresh: Opened) -> None:
     await fresh.directory.announce(node("a", worker=None), 0.2)
     await fresh.directory.announce(A, 60)
     await fresh.let_pass(0.3)
@@ -185,7 +185,9 @@ steps = st.lists(st.builds(Step, st.integers(0, 2), some_keys, some_keys, st.boo
 
 @given(steps=steps)
 @settings(max_examples=20)
-def test_reports_in_any_order_match_a_set_of_keys_per_node(kind: str, rigs: Callable[[str], Rig], steps: list[Step]) -> None:
+def test_directory_matches_a_reference_model_after_any_sequence_of_block_reports(
+    kind: str, rigs: Callable[[str], Rig], steps: list[Step]
+) -> None:
     """As a set of keys a node would have it."""
     asyncio.run(_reports(kind, rigs, steps))
 
@@ -288,7 +290,7 @@ async def test_node_listing_stays_correct_with_mixed_releases_and_data_loss(
 
 
 @in_redis
-async def test_forgetting_a_store_reads_no_other_blocks(
+async def test_cleanup_of_a_departed_store_does_not_scan_the_block_entries_of_other_stores(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_placements, "_CLEANING_MS", 1)

@@ -100,7 +100,9 @@ async def test_junk_in_redis_is_left_out_and_logged_once(redis_server: RedisServ
     await directory.close()
 
 
-async def test_late_response_does_not_undo_a_later_one(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_redis_lookups_each_return_their_own_result_when_responses_are_delayed(
+    redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = RedisDirectory(redis_server.url)
     await until(lambda: is_up(directory))
     run = directory._link.run
@@ -170,7 +172,7 @@ def test_json_that_is_not_a_node_is_a_value_error(value: object) -> None:
 
 
 @given(st.sampled_from(["node", "tcp", "worker", "draining"]), st.none() | st.integers() | st.just({"role": "chief"}))
-def test_one_wrong_field_is_a_value_error(name: str, value: object) -> None:
+def test_node_json_with_one_invalid_field_raises_a_value_error(name: str, value: object) -> None:
     raw = json.loads(node_to_json(node("a")))
     if name == "worker" and value is None:
         return

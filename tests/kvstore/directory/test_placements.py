@@ -88,7 +88,7 @@ class PlacementsMachine(RuleBasedStateMachine):
 TestPlacements = PlacementsMachine.TestCase
 
 
-def test_placements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_report_beyond_the_directorys_entry_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placements_module, "_MAX_PLACEMENTS", 3)
     placements = Placements()
     placements.report(InventoryReport(NODES[0], tuple(KEYS[:3])))

@@ -63,7 +63,7 @@ async def service(tmp_path: Path) -> AsyncIterator[Service]:
 
 
 @pytest.mark.parametrize("refusal", ["READONLY", "MASTERDOWN", "NOREPLICAS"])
-async def test_no_call_fails_if_the_former_primary_refuses_it(service: Service, refusal: str) -> None:
+async def test_call_that_a_demoted_redis_primary_refuses_succeeds_on_the_new_primary(service: Service, refusal: str) -> None:
     service.primary = service.new
     if refusal == "NOREPLICAS":
         service.old.ask("CONFIG", "SET", "min-replicas-to-write", 1)

@@ -136,7 +136,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         pytest.param(CHECK_SECONDS + 2.0, ANNOUNCE_SECONDS + 1.0, id="noticed"),
     ],
 )
-async def test_a_redis_that_returns_is_repaired_within_a_report_interval(
+async def test_directory_entries_are_correct_within_a_report_interval_after_redis_returns(
     world: World, comes_back: str, away: float, repaired: float
 ) -> None:
     """It is lost when each node has just told it something, and will ask the latest whether it still knows that."""

@@ -117,7 +117,7 @@ async def test_credentials_are_required(deployment):
         assert "hunter" not in str(caught.value)
 
 
-async def test_rotation_fails_no_call(deployment):
+async def test_rotating_the_redis_password_or_certificate_fails_no_call(deployment):
     link = RedisLink(deployment.url())
     primary = deployment.servers[0]
     try:

@@ -148,7 +148,7 @@ for turn in range(1 << 30):
         files.close()
 
 
-def test_a_disk_may_grow_and_shrink(tmp_path: Path) -> None:
+def test_resizing_the_disk_tier_keeps_the_blocks_that_still_fit(tmp_path: Path) -> None:
     stored(tmp_path, range(SLOTS))
     for slots, left in ((SLOTS + 3, SLOTS), (2, 2), (SLOTS, 2)):
         files = opened(tmp_path, slots=slots)
@@ -176,7 +176,7 @@ def test_files_of_another_model_are_replaced(
     files.close()
 
 
-def test_a_larger_pool_finds_the_same_blocks(tmp_path: Path) -> None:
+def test_disk_blocks_are_still_found_after_the_memory_pool_grows(tmp_path: Path) -> None:
     stored(tmp_path, [1, 2])
     files = opened(tmp_path, replace(LAYOUT, blocks=100))
     assert len(list(files.records())) == 2
@@ -191,7 +191,7 @@ def test_files_with_an_invalid_index_are_replaced(tmp_path: Path, text: bytes) -
     files.close()
 
 
-def test_a_disk_that_is_too_small_is_not_filled(tmp_path: Path) -> None:
+def test_disk_tier_larger_than_the_free_space_fails_with_enospc_and_allocates_nothing(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path).f_bavail * os.statvfs(tmp_path).f_frsize
     with pytest.raises(OSError, match="are available") as full:
         opened(tmp_path, slots=free // 2048)
@@ -212,7 +212,7 @@ def test_two_daemons_cannot_share_a_folder(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("order", [NHD, HND, FUSED, CROSS_LAYER, (Axis.LAYER, Axis.BLOCK, Axis.TENSOR, Axis.TOKEN, Axis.HEAD)])
 @pytest.mark.parametrize("head_dim", [8, 64])
-def test_buffer_holds_its_blocks_contiguously(order: tuple[Axis, ...], head_dim: int) -> None:
+def test_disk_io_buffer_holds_its_blocks_contiguously(order: tuple[Axis, ...], head_dim: int) -> None:
     layout = replace(LAYOUT, order=order, head_dim=head_dim, windows=(0, 2, 0))
     slot_bytes = max(4096, layout.block_bytes)
     pool = np.random.default_rng(3).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
@@ -232,7 +232,7 @@ def test_buffer_holds_its_blocks_contiguously(order: tuple[Axis, ...], head_dim:
 @pytest.mark.parametrize("order", [NHD, HND, CROSS_LAYER])
 @pytest.mark.parametrize("head_dim", [3, 64, 1001])
 @pytest.mark.parametrize("is_fused", [False, True])
-def test_copies_return_the_checksums_of_their_slots(order, head_dim, is_fused, monkeypatch):
+def test_copy_between_pool_and_disk_buffer_returns_the_checksum_of_each_block(order, head_dim, is_fused, monkeypatch):
     if not is_fused:
         monkeypatch.setattr(native, "copy_and_hash", None)
     layout = replace(LAYOUT, order=order, head_dim=head_dim)

@@ -48,7 +48,7 @@ def count_slots(directory: Path) -> float:
     return sum(path.stat().st_size for path in directory.rglob("blocks")) / 4096
 
 
-def test_an_inactive_format_is_read_across_directories_until_it_is_reclaimed(tmp_path: Path) -> None:
+def test_blocks_of_an_inactive_kv_format_stay_readable_until_their_files_are_truncated_or_deleted(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b", tmp_path / "missing"]
     written = []
     for seed, slots in enumerate(([0, 1], [2, 3])):
@@ -82,7 +82,7 @@ def test_subset_of_a_striped_tiers_directories_can_be_opened_in_any_order(tmp_pa
         assert files.read_into(SlotBuffer(LAYOUT, 4096, 10).memory, list(enumerate(found))) == []
 
 
-def test_formats_share_the_space_and_the_least_recently_used_one_shrinks_first(tmp_path: Path) -> None:
+def test_kv_formats_share_the_disk_and_the_least_recently_used_one_shrinks_first(tmp_path: Path) -> None:
     paths = {}
     for revision, count in (("a", 3), ("b", 3), ("a", 0), ("c", 2)):
         with open_format([tmp_path], revision) as files:
@@ -110,7 +110,7 @@ def test_lowering_the_disk_limit_shrinks_inactive_formats_first(tmp_path: Path) 
         assert (len(list(files.records())), list_numbers(tmp_path), count_slots(tmp_path)) == (4, [0], 5)
 
 
-def test_weight_updates_leave_a_bounded_number_of_formats(tmp_path: Path) -> None:
+def test_weight_updates_leave_a_bounded_number_of_kv_formats_on_disk(tmp_path: Path) -> None:
     for revision in range(20):
         with open_format([tmp_path], str(revision), slots=32) as files:
             write_blocks(files, [0])

@@ -56,7 +56,7 @@ def test_least_recently_used_block_is_evicted_but_never_before_its_descendants()
     index.check_invariants()
 
 
-def test_block_that_is_used_alone_outlives_its_child() -> None:
+def test_using_a_parent_block_does_not_protect_its_child_from_eviction() -> None:
     index = DiskIndex(3)
     place(index, "a", "ab", "x")
     index.use(key("a"))
@@ -76,7 +76,7 @@ def test_tenant_that_floods_the_disk_evicts_only_its_own_blocks() -> None:
     index.check_invariants()
 
 
-def test_unclaimed_descendants_count_toward_the_quota_of_their_tenant() -> None:
+def test_blocks_without_a_tenant_count_toward_the_quota_of_their_parents_tenant() -> None:
     index = DiskIndex(6, quotas={A: 2})
     place(index, "a", tenant=A)
     place(index, "ab", "abc")
@@ -191,7 +191,7 @@ records = st.lists(
 
 
 @given(records, st.integers(0, 8))
-def test_index_is_built_from_any_set_of_records(found: list[Record], slots: int) -> None:
+def test_index_built_from_arbitrary_records_keeps_the_newest_record_of_each_key(found: list[Record], slots: int) -> None:
     index = DiskIndex(slots, found)
     index.check_invariants()
     fitting = [record for record in found if record.slot < slots]
@@ -259,13 +259,13 @@ def test_records_round_trip_and_damaged_ones_are_skipped(written: list[Record], 
     assert {record.slot for record in read_records(bytes(packed))} == {record.slot for record in written} - {hit}
 
 
-def test_released_records_without_a_tenant_are_read_as_unowned() -> None:
+def test_records_of_an_earlier_release_without_a_tenant_are_read_as_unowned() -> None:
     content = struct.pack("<16s16sQQ8x", key("ab"), key("a"), 7, 3)
     packed = content + struct.pack("<Q", xxhash.xxh3_64_intdigest(content))
     assert list(read_records(packed)) == [Record(0, key("ab"), key("a"), 7, 3, NO_TENANT)]
 
 
-def test_newest_blocks_are_held_back_until_more_arrive() -> None:
+def test_write_back_delays_the_newest_blocks_until_more_are_stored() -> None:
     backlog = Backlog(spared=2)
     backlog.follow(Changes(1, (block("a"),)), lambda _: False)
     assert backlog.next(5) == ()
@@ -274,7 +274,7 @@ def test_newest_blocks_are_held_back_until_more_arrive() -> None:
     assert [each.key for each in backlog.next(1)] == [key("a")]
 
 
-def test_block_that_is_evicted_while_it_is_read_counts_as_changed() -> None:
+def test_block_that_is_evicted_and_stored_again_during_its_disk_write_stays_queued_for_writing() -> None:
     backlog = Backlog()
     backlog.follow(Changes(3, (block("a"), block("ab"), block("x"))), key("x").__eq__)
     first, second = backlog.next(5)
@@ -291,7 +291,7 @@ def test_block_that_is_evicted_while_it_is_read_counts_as_changed() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_slot_queues_agree_with_a_search_of_all_slots(seed: int) -> None:
+def test_slot_queues_return_the_same_lowest_ranked_slot_as_a_full_scan(seed: int) -> None:
     random = Random(seed)
     queues = SlotQueues(40, 2)
     queue_of = dict[int, int]()
@@ -326,7 +326,7 @@ def test_a_locked_slot_is_not_reused_until_it_is_unlocked() -> None:
     index.check_invariants()
 
 
-def test_blocks_are_evicted_by_level_and_then_by_age() -> None:
+def test_normal_blocks_are_evicted_oldest_first_then_retained_and_then_pinned_ones() -> None:
     index = DiskIndex(4)
     keys = [BlockKey(bytes([number + 1]) * 16) for number in range(8)]
     for key, level in zip(keys, (Keep.PINNED, Keep.RETAINED, Keep.PINNED, Keep.NORMAL), strict=False):

@@ -38,7 +38,7 @@ def test_disk_keeps_the_sessions_that_will_return_and_adapts_when_the_pattern_re
     index.check_invariants()
 
 
-def test_pins_retention_and_quotas_outrank_what_was_learned():
+def test_pins_retention_and_quotas_override_adaptive_disk_eviction():
     index = make_index({TENANT: 20})
     pinned = make_keys("pinned", 20)
     retained = make_keys("retained", 20)

@@ -55,14 +55,14 @@ def serve(pool, keys, now, owner="r", after=None, **options):
     return acquired.cached_blocks
 
 
-def test_keeps_the_sessions_that_will_return():
+def test_adaptive_eviction_keeps_the_sessions_that_will_return():
     trace = generate_sessions(1, 0, 600, lasting=20, once=60)
     possible = count_hits(trace, Eviction.LRU, 50_000)
     assert count_hits(trace, Eviction.ADAPTIVE) > 0.9 * possible
     assert max(count_hits(trace, Eviction.LRU), count_hits(trace, Eviction.S3FIFO)) < 0.5 * possible
 
 
-def test_beats_lru_within_its_first_few_hundred_requests():
+def test_adaptive_eviction_beats_lru_within_its_first_few_hundred_requests():
     hits = Counter()
     for seed in range(6):
         workload = draw_workload(BenchReuseConfig(pressure=True, sessions=40, system_tokens=1, seed=seed))
@@ -73,7 +73,7 @@ def test_beats_lru_within_its_first_few_hundred_requests():
     assert hits[Eviction.ADAPTIVE] > 1.02 * hits[Eviction.LRU]
 
 
-def test_a_new_class_learns_from_those_that_share_a_feature():
+def test_reuse_estimate_of_a_new_block_class_borrows_from_classes_that_share_a_feature():
     """Only the last feature decides whether a block returns. Classes 2 and 3 differ from 0 and 1 in the other one."""
     model = ReuseModel((1, 2, 2))
     for now in range(50):
@@ -99,7 +99,7 @@ def test_incremental_fit_of_the_reuse_model_equals_a_full_fit():
     assert np.array_equal(gradual.values, at_once.values)
 
 
-def test_learns_from_a_trace_without_times():
+def test_adaptive_eviction_learns_from_a_trace_without_timestamps():
     trace = sorted(generate_sessions(1, 0, 600, lasting=20, once=60), key=lambda request: request.seconds)
     assert count_hits([replace(each, seconds=0) for each in trace], Eviction.ADAPTIVE) > 0.9 * count_hits(
         trace, Eviction.ADAPTIVE
@@ -115,7 +115,7 @@ def test_eviction_policy_adapts_when_the_reuse_pattern_reverses():
     assert hits > max(by_lru, 0.9 * count_hits(second, Eviction.ADAPTIVE, 300))
 
 
-def test_a_restore_before_its_request_is_not_a_reuse():
+def test_restoring_a_prefix_just_before_its_request_does_not_count_as_a_reuse():
     """Every prompt is restored and then used at once. If that counted, all of them would seem to return."""
     trace = sorted(generate_sessions(1, 0, 600, lasting=20, once=60), key=lambda request: request.seconds)
     pool = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0))
@@ -127,7 +127,7 @@ def test_a_restore_before_its_request_is_not_a_reuse():
 
 
 @pytest.mark.parametrize(("num_held_back", "num_spared"), [(0, 70), (300, 280)])
-def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back, num_spared):
+def test_blocks_without_expected_reuse_stay_until_a_lower_tier_has_copied_them(num_held_back, num_spared):
     pool = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0))
     recent = []
     pool.spare_for_copies(num_held_back)
@@ -167,7 +167,7 @@ def test_eviction_policy_learns_even_if_the_engines_cache_absorbs_quick_turns():
 
 
 @pytest.mark.parametrize("num_needed", [1, 2, 3, 6])
-def test_prefix_is_evicted_after_its_window_and_state_blocks(num_needed):
+def test_prefix_is_evicted_after_its_sliding_window_and_recurrent_state_blocks(num_needed):
     pool = BlockPool(8, policy_of(Eviction.ADAPTIVE, 8, 0))
     keys = make_keys("prefix", 6)
     tail = tuple(map(mark_tail, make_keys("t", 2)))

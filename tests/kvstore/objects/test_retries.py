@@ -44,7 +44,7 @@ def server(monkeypatch):
 
 
 @pytest.mark.parametrize(("method", "arguments"), [("has", ()), ("read", (60.0,)), ("write", ([b"content"],))])
-async def test_three_refusals_are_retried(server, method, arguments):
+async def test_three_refusals_by_the_object_store_are_retried(server, method, arguments):
     bucket = Bucket("s3://bucket", ManualClock())
     server.num_refusals = 3
     await getattr(bucket, method)("name", *arguments)

@@ -49,7 +49,7 @@ def test_later_remove_all_cannot_spare_a_value_that_an_earlier_one_removed():
         assert not any(map(floors.add, issued))
 
 
-def test_state_survives_any_flipped_bit():
+def test_saved_erase_state_is_decoded_correctly_with_a_flipped_bit_in_any_byte():
     floors = [(Floor(MARKED, 3, KEPT.pack(HEADS[0], 1)), 4), (Floor(Scope(0), 1), 2)]
     state = files.SavedState(5, 6, [Marks(7), Marks(8)], floors, {"a:1": "a"})
     data = state.encode()

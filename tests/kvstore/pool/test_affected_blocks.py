@@ -55,7 +55,7 @@ def count_lines(operation, pool):
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_work_does_not_grow_with_the_pool(name, monkeypatch):
+def test_cost_of_a_pool_operation_does_not_grow_with_the_pool_size(name, monkeypatch):
     # The hit-ratio predictor has a fixed size. Otherwise it would sample fewer keys of a larger pool, and evict at other times.
     monkeypatch.setattr(prediction, "_MAX_SAMPLED", 4096)
     monkeypatch.setattr(prediction, "_BATCH_FRACTION", 10)

@@ -46,7 +46,7 @@ def test_due_keys_are_returned_in_order_however_often_others_are_renewed(steps: 
         assert len(deadlines) == len(model)
 
 
-def test_renewing_costs_no_memory() -> None:
+def test_renewing_a_deadline_repeatedly_uses_bounded_memory() -> None:
     deadlines: Deadlines[str] = Deadlines()
     for now in range(10_000):
         deadlines.set("renewed", now + 10)

@@ -44,7 +44,7 @@ def test_block_map_cells_summarize_their_slots(slots):
 
 
 @given(st.integers(0, 10**7), st.integers(0, 10**4), st.integers(0, 10**7), st.integers(0, 10**4))
-def test_sampling_is_bounded_and_reaches_every_cell(size, start, end, max_cells):
+def test_block_map_samples_a_bounded_number_of_blocks_and_fills_every_cell(size, start, end, max_cells):
     def describe(sample):
         assert len(sample) <= 8193
         return Columns([1] * len(sample), [None] * len(sample))
@@ -56,7 +56,7 @@ def test_sampling_is_bounded_and_reaches_every_cell(size, start, end, max_cells)
 
 @settings(max_examples=50)
 @given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), max_size=12), st.sampled_from(["", "a", "3"]))
-def test_catalog_lists_what_a_full_walk_finds(sequences, digits):
+def test_prompt_catalog_lists_the_same_prompts_as_a_full_scan_of_memory_and_disk(sequences, digits):
     pool = BlockPool(10)
     disk = DiskIndex(20)
     for now, tokens in enumerate(sequences):
@@ -69,7 +69,7 @@ def test_catalog_lists_what_a_full_walk_finds(sequences, digits):
     assert listed == prompts.list_prompts({**disk.records(), **pool.stored()}, digits, 100, 99)
 
 
-async def test_pool_may_change_during_a_listing(monkeypatch):
+async def test_prompt_listing_completes_while_blocks_are_stored_and_evicted(monkeypatch):
     monkeypatch.setattr(catalog, "_SLICE", 4)
     pool = BlockPool(300)
     for first in range(100):
@@ -84,7 +84,7 @@ async def test_pool_may_change_during_a_listing(monkeypatch):
     assert {each.blocks for each in listing.result().prompts} >= {3}
 
 
-def test_links_of_evicted_blocks_are_dropped(monkeypatch):
+def test_mapping_between_the_block_keys_of_ranks_drops_evicted_blocks(monkeypatch):
     monkeypatch.setattr(key_links, "_MIN_LINKS", 8)
     group = key_links.RankGroup()
     ranks = [key_links.KeyLinks() for _ in range(3)]

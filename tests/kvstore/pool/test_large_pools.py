@@ -34,7 +34,7 @@ def read_heap_bytes():
     return 1024 * int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
 
 
-def test_a_pool_that_turns_over_has_no_object_per_block():
+def test_full_pool_keeps_no_python_object_per_block_after_many_evictions():
     num_blocks = 1 << 18
     gc.collect()
     heap_before = read_heap_bytes()
@@ -48,7 +48,7 @@ def test_a_pool_that_turns_over_has_no_object_per_block():
 
 
 @pytest.mark.parametrize("eviction", Eviction)
-def test_an_agent_turn_runs_no_python_for_each_cached_block(eviction):
+def test_request_with_a_long_cached_prefix_runs_no_python_loop_over_its_blocks(eviction):
     pool = BlockPool(1 << 17, policy_of(eviction, 1 << 17, 600))
     keys = make_keys(0, 6258)
     serve(pool, keys[:6250], 0.0)

@@ -78,7 +78,7 @@ def test_segment_shortcuts_do_not_change_the_results(eviction, run_seed, request
 
 @pytest.mark.parametrize("repeated", [slice(0, 64), slice(70, 71), slice(1, 65)])
 @pytest.mark.parametrize("num_missing", [0, 1])
-def test_a_key_that_repeats_one_of_a_segment_is_refused(repeated, num_missing):
+def test_lease_that_repeats_a_block_key_of_a_long_cached_prefix_is_refused(repeated, num_missing):
     pool = BlockPool(400)
     keys = make_keys(range(129))
     store(pool, keys[:128])

@@ -39,7 +39,7 @@ def test_fresh_pool_is_all_free() -> None:
     assert BlockPool(7).counts() == PoolCounts(free=7, owned=0, leased=0, quarantined=0, cached=0)
 
 
-def test_sealed_prefix_is_shared_and_leased_until_the_last_reader_leaves() -> None:
+def test_cached_prefix_is_shared_and_leased_until_the_last_reader_leaves() -> None:
     pool = BlockPool(6)
     first = pool.acquire(A, [], 3, None, 0)
     pool.seal(A, first.blocks[:2], chain("xy", 2))
@@ -70,7 +70,7 @@ def test_cached_blocks_are_taken_last_and_least_recently_used_first() -> None:
     assert pool.acquire(B, chain("q", 1), 1, None, 1).cached_blocks == 1, "the older chain went"
 
 
-def test_acquiring_its_own_cached_prefix_does_not_evict_it() -> None:
+def test_request_does_not_evict_its_own_cached_prefix_to_allocate_its_new_blocks() -> None:
     pool = BlockPool(3)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks, chain("pq", 2))
     pool.release(A)
@@ -78,7 +78,7 @@ def test_acquiring_its_own_cached_prefix_does_not_evict_it() -> None:
     assert (got.cached_blocks, len(set(got.blocks))) == (2, 3)
 
 
-def test_shared_cached_blocks_do_not_also_count_as_free() -> None:
+def test_cached_prefix_of_a_request_does_not_count_as_free_space_for_its_new_blocks() -> None:
     pool = BlockPool(3)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks, chain("pq", 2))
     pool.release(A)
@@ -89,7 +89,7 @@ def test_shared_cached_blocks_do_not_also_count_as_free() -> None:
     assert pool.counts().cached == 2
 
 
-def test_a_duplicate_key_stays_with_the_first_block() -> None:
+def test_only_the_first_of_two_blocks_with_the_same_key_is_cached() -> None:
     pool = BlockPool(4)
     first = pool.acquire(A, [], 1, None, 0).blocks
     second = pool.acquire(B, [], 1, None, 0).blocks
@@ -100,7 +100,7 @@ def test_a_duplicate_key_stays_with_the_first_block() -> None:
     assert pool.counts().cached == 0, "the second block has no key to be kept under"
 
 
-def test_parent_outlives_a_child_that_was_computed_after_a_duplicate_of_it() -> None:
+def test_child_is_evicted_before_its_parent_even_if_it_was_computed_from_a_duplicate_parent() -> None:
     pool = BlockPool(4)
     a = pool.acquire(A, [], 1, None, 0).blocks
     b = pool.acquire(B, [], 2, None, 0).blocks
@@ -192,7 +192,7 @@ def test_out_of_blocks_names_the_free_and_needed_counts_and_changes_nothing() ->
         (lambda pool: pool.quarantine(B), "holds no blocks"),
     ],
 )
-def test_invalid_calls_are_refused(what, message: str) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_pool_calls_raise_a_protocol_error_and_change_nothing(what, message: str) -> None:  # type: ignore[no-untyped-def]
     pool = BlockPool(8)
     pool.seal(A, pool.acquire(A, [], 2, None, 0).blocks[:1], chain("p", 1))
     pool.acquire(C, chain("p", 1), 1, None, 0)
@@ -233,7 +233,7 @@ def test_prompts_stay_mostly_contiguous_however_often_the_pool_turns_over() -> N
     assert mean(found[-1000:]) < 12, "16 where just as many blocks are given up as are needed"
 
 
-def test_pinned_blocks_are_not_evicted_before_it_is_necessary() -> None:
+def test_soft_pinned_blocks_are_not_evicted_while_unpinned_ones_suffice() -> None:
     pool = BlockPool(1024)
     for name, length in (("p", 1000), ("q", 24)):
         pool.seal(A, pool.acquire(A, [], length, None, 0).blocks, chain(name * length, length))
@@ -259,7 +259,7 @@ def test_quarantine_holds_blocks_until_it_is_lifted() -> None:
         pool.release_quarantine(A)
 
 
-def test_holds_expire_in_deadline_order_unless_a_worker_has_adopted_them() -> None:
+def test_block_reservations_expire_in_deadline_order_unless_a_worker_has_adopted_them() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 1, 2.0, 0)
     pool.acquire(B, [], 1, 1.0, 0)
@@ -419,7 +419,7 @@ def test_slow_journal_reader_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) ->
     assert pool.changes(late.position).events == ()
 
 
-def test_many_short_owners_do_not_grow_the_pool_s_memory() -> None:
+def test_many_short_lived_allocations_do_not_grow_the_deadline_queue() -> None:
     pool = BlockPool(1)
     for i in range(2000):
         pool.acquire(A, [], 1, 1e9 + i, 0)

@@ -23,7 +23,7 @@ def look_up(pool, keys, now=0.0):
 
 
 @pytest.mark.parametrize(("eviction", "num_blocks"), [(Eviction.ADAPTIVE, 1500), (Eviction.LRU, 4000)])
-def test_sampled_prediction_matches_a_replay(eviction, num_blocks):
+def test_predicted_hit_ratio_at_other_pool_sizes_matches_a_trace_replay(eviction, num_blocks):
     trace = sorted(generate_sessions(1, 0, 250, lasting=150, once=200), key=lambda request: request.seconds)
     replay(trace, pool := BlockPool(num_blocks, policy_of(eviction, num_blocks, 0)))
     num_asked = sum(len(request.keys) for request in trace)
@@ -32,7 +32,7 @@ def test_sampled_prediction_matches_a_replay(eviction, num_blocks):
     assert {factor: predict(pool)[factor] for factor in replayed} == pytest.approx(replayed, abs=0.03)
 
 
-def test_pinned_blocks_hit_and_deleted_ones_miss_at_every_size():
+def test_hit_ratio_prediction_counts_pinned_blocks_as_hits_and_deleted_ones_as_misses_at_every_size():
     pool = BlockPool(16)
     pinned = make_keys("pinned", 4)
     deleted = make_keys("deleted", 4)
@@ -57,7 +57,7 @@ def test_old_lookups_lose_their_weight_in_the_predicted_hit_ratio():
     assert predict(pool)[1] == pytest.approx(1)
 
 
-def test_bench_reports_prediction_and_replay(tmp_path, capsys):
+def test_eviction_benchmark_reports_predicted_and_replayed_hit_ratios(tmp_path, capsys):
     lines = [json.dumps({"timestamp": 1000 * number, "hash_ids": [number % 12]}) for number in range(48)]
     (trace := tmp_path / "trace").write_text("\n".join(lines))
     assert main(["bench", "eviction", f"--trace={trace}", "--blocks=8", "--json"]) == 0

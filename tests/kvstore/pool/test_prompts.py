@@ -41,7 +41,7 @@ def test_prompts_are_listed_by_their_last_use_and_found_by_any_of_their_keys() -
     assert [prompt.key for prompt in list_prompts(blocks, b"abc".hex(), 9, 10.0).prompts] == [b"abcd"]
 
 
-def test_prompts_without_their_start_are_omitted_in_linear_time() -> None:
+def test_listing_omits_prompts_whose_first_block_is_missing_and_takes_linear_time() -> None:
     class Counting(dict[BlockKey, Block]):
         lookups = 0
 
@@ -64,7 +64,7 @@ def test_a_key_can_be_given_by_a_unique_prefix_of_its_digits() -> None:
 
 
 @given(st.sets(st.text("ab", min_size=1, max_size=6), min_size=1, max_size=6), st.data())
-def test_the_stem_is_the_first_block_that_only_this_prompt_has(prompts: set[str], data: st.DataObject) -> None:
+def test_stem_returns_the_first_block_that_a_prompt_shares_with_no_other(prompts: set[str], data: st.DataObject) -> None:
     blocks = stored(*prompts)
     chosen = data.draw(st.sampled_from(sorted(block.decode() for block in blocks)))
     others = [text for text in prompts if not text.startswith(chosen) and not chosen.startswith(text)]

@@ -33,7 +33,7 @@ def count(pool, *texts):
 
 
 @pytest.mark.parametrize("eviction", Eviction)
-def test_prefix_stays_until_the_latest_deadline(eviction):
+def test_prefix_is_retained_until_the_latest_deadline_that_any_request_set(eviction):
     pool = BlockPool(8, policy_of(eviction, 8, ttl=1.0))
     use(pool, "abc", 0, 60)
     use(pool, "ab", 50, 60)
@@ -45,7 +45,7 @@ def test_prefix_stays_until_the_latest_deadline(eviction):
         assert count(pool, "abc") == [expected]
 
 
-def test_retention_starts_at_the_release():
+def test_retention_time_starts_when_the_request_releases_its_blocks():
     pool = BlockPool(8)
     pool.seal("o", pool.acquire("o", (), 2, None, 0).blocks, chain("ab"))
     pool.retain("o", 10)
@@ -55,7 +55,7 @@ def test_retention_starts_at_the_release():
     assert (count(pool, "ab"), idle.estimate_idle(pool, 1000)) == ([2], 0)
 
 
-def test_pressure_takes_the_earliest_deadline_first_and_soft_pins_last():
+def test_full_pool_evicts_the_earliest_retention_deadline_first_and_soft_pins_last():
     pool = BlockPool(12)
     use(pool, "late", 0, 90)
     use(pool, "er", 1, 30)
@@ -68,7 +68,7 @@ def test_pressure_takes_the_earliest_deadline_first_and_soft_pins_last():
     assert count(pool, "er", "late", "pin") == [0, 0, 3]
 
 
-def test_tenants_without_a_quota_share_half_of_the_pool_and_the_largest_yields():
+def test_tenants_without_a_quota_retain_at_most_half_of_the_pool_and_the_largest_is_evicted_first():
     pool = BlockPool(16)
     use(pool, "ab", 0, 10, "modest")
     use(pool, "g" * 12, 0, 1000, "greedy")
@@ -76,7 +76,7 @@ def test_tenants_without_a_quota_share_half_of_the_pool_and_the_largest_yields()
     assert count(pool, "ab", "g" * 12) == [2, 6]
 
 
-def test_tenant_with_a_quota_retains_up_to_it():
+def test_tenant_can_retain_blocks_up_to_its_quota():
     pool = BlockPool(16, quotas={"acme": 12})
     use(pool, "a" * 6, 0, 100, "acme")
     use(pool, "b" * 4, 0, 50, "acme")
@@ -113,7 +113,7 @@ def test_no_block_outlives_its_parent(eviction, steps):
         )
 
 
-def test_disk_retains_the_latest_deadlines_that_fit():
+def test_disk_retains_the_prefixes_with_the_latest_deadlines_within_its_limit():
     prefixes = RetainedPrefixes()
     for text, tenant, deadline in (("ab", "", 10), ("abcd", "", 20), ("xyz", "", 15), ("qrstu", "acme", 12), ("k", "", 5)):
         prefixes.add(chain(text), tenant, deadline)

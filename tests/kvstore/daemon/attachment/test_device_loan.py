@@ -89,7 +89,7 @@ async def test_stopping_sidecar_releases_the_workers_gpu_memory(daemon, lend):
     assert "Traceback" not in daemon.log.read_text()
 
 
-async def test_invalid_descriptions_are_refused_with_the_reason(daemon):
+async def test_invalid_gpu_memory_descriptions_are_refused_with_the_reason(daemon):
     size = CACHE.pool_bytes
     for layout, buffers, pieces, fds, reason in [
         (CACHE, [(0, size)], [(0, size - 1, 0, 0)], [0], "do not tile"),
@@ -140,7 +140,7 @@ async def test_gpu_memory_stays_reserved_after_a_disconnect_until_the_sidecar_ex
     assert await ends(export.close())
 
 
-async def test_released_sidecars_are_reported_as_too_old(tmp_path, lend):
+async def test_sharing_gpu_memory_with_an_earlier_release_says_that_the_sidecar_is_too_old(tmp_path, lend):
     def refuse(connection):
         socket.recv_fds(connection, REQUEST.size + 1, 1)
         connection.send(b"the dma-buf request is malformed. Check that both run the same kvferry version.")

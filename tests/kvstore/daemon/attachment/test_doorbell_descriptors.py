@@ -7,7 +7,7 @@ from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
 from tests.transfer.native.test_leaks import descriptors
 
 
-def test_closed_readers_keep_no_descriptors():
+def test_closed_doorbell_readers_leak_no_file_descriptors():
     before = descriptors()
     readers = [DoorbellReader(2, ManualClock(0.0), pytest.fail) for _ in range(30)]
     for reader in readers:

@@ -55,7 +55,7 @@ async def _hands_off(source: LocalDaemon, target: LocalDaemon, prefill: Worker, 
     assert np.array_equal(decode.tokens(theirs, 9), prefill.tokens(blocks, 9))
 
 
-async def test_announcements_that_arrive_before_their_push_opens_are_kept(
+async def test_page_announcements_that_arrive_before_their_push_opens_are_kept(
     daemons: tuple[LocalDaemon, LocalDaemon], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announced, "EARLY_SECONDS", 60.0)
@@ -73,7 +73,7 @@ async def test_announcements_that_arrive_before_their_push_opens_are_kept(
         assert np.array_equal(decode.tokens(await decode.await_grant(ticket), 9), prefill.tokens(blocks, 9))
 
 
-async def test_hostile_announcements_fail_at_most_their_own_push(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_invalid_page_announcements_fail_at_most_their_own_push(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
     source, target = daemons
     async with Worker(source.socket_dir, worker_info()) as prefill, Worker(target.socket_dir, worker_info()) as decode:
         ticket = await target.open_grant("r", 9)
@@ -120,7 +120,9 @@ async def test_corrupt_ring_ends_the_attachment_and_the_next_worker_is_served(
             await _hands_off(source, target, prefill, decode, "next")
 
 
-async def test_new_attachment_does_not_share_memory_with_the_previous_one(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_detached_worker_cannot_map_the_arena_even_after_another_worker_attaches(
+    daemons: tuple[LocalDaemon, LocalDaemon],
+) -> None:
     source, _ = daemons
     async with Worker(source.socket_dir, worker_info()) as first:
         number = first.attached.attachment

@@ -103,7 +103,7 @@ def test_isolated_sidecar_learns_an_erase_from_the_bucket_and_accepts_later_data
     assert count_hits(start("new"), salted) == NUM_BLOCKS
 
 
-def test_a_name_that_matches_nothing_is_pointed_out(erase, start, open_mooncake):  # noqa: F811
+def test_erasing_a_tenant_that_matches_no_data_prints_a_hint(erase, start, open_mooncake):  # noqa: F811
     sidecar = start()
     store = open_mooncake(sidecar, namespace="model", tenant="acme")
     store.put("key", b"value")
@@ -133,7 +133,7 @@ def test_a_model_is_erased_by_name_and_its_earlier_weights_by_digest(erase, star
     assert count("older") == {"memory": 0, "disk": NUM_BLOCKS, "bucket": NUM_BLOCKS}
 
 
-def test_released_data_without_a_tenant_is_named_and_kept_until_everything_is_erased(erase, start, tmp_path):
+def test_data_of_an_earlier_release_without_a_tenant_is_reported_and_removed_only_by_a_full_erase(erase, start, tmp_path):
     released = snapshots.RELEASED / snapshots.FIRST / "reference"
     disk = shutil.copytree(released / "disk", tmp_path / "disks/store")
     (run,) = shutil.copytree(released / "objects", tmp_path / "bucket").glob("*/*")
@@ -148,7 +148,7 @@ def test_released_data_without_a_tenant_is_named_and_kept_until_everything_is_er
     assert list(run.parent.iterdir()) == [foreign]
 
 
-def test_a_restored_hard_pin_is_erased_although_memory_does_not_know_its_tenant(erase, start, attach):
+def test_tenant_erase_removes_hard_pinned_blocks_that_were_restored_after_a_restart(erase, start, attach):
     worker = attach(start())
     worker.store(keys := chain("pinned", 3), namespace="pinning")
     pin(worker, keys, Pin.HARD)
@@ -158,7 +158,7 @@ def test_a_restored_hard_pin_is_erased_although_memory_does_not_know_its_tenant(
     assert not any(worker.probe(keys))
 
 
-def test_held_blocks_are_named_and_zeroed_after_their_release(erase, start, count, attach, monkeypatch):
+def test_erase_reports_blocks_that_requests_hold_and_zeroes_them_once_they_are_freed(erase, start, count, attach, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._PATIENCE_SECONDS", 0.0)
     put(sidecar := start(), "overwritten")
     worker = attach(sidecar)
@@ -173,7 +173,7 @@ def test_held_blocks_are_named_and_zeroed_after_their_release(erase, start, coun
     wait_until(lambda: not any(count("overwritten").values()))
 
 
-def test_a_failed_drive_and_a_bucket_that_cannot_be_listed_are_named(erase, start, count, tmp_path, monkeypatch):
+def test_erase_fails_and_reports_a_failed_drive_and_a_bucket_that_cannot_be_listed(erase, start, count, tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 

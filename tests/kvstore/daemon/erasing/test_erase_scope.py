@@ -17,7 +17,7 @@ from tests.workers.conftest import open_mooncake, wait_until  # noqa: F401
 # ruff: noqa: F811
 
 
-def test_spaces_are_part_of_a_tenants_name(erase, start):
+def test_erase_distinguishes_tenant_names_that_differ_by_a_trailing_space(erase, start):
     sidecar = start()
     put(sidecar, "acme")
     put(sidecar, "acme ")
@@ -26,7 +26,7 @@ def test_spaces_are_part_of_a_tenants_name(erase, start):
     assert count_hits(sidecar, "acme") == NUM_BLOCKS
 
 
-def test_each_erase_keeps_its_own_count(erase, start):
+def test_erased_blocks_are_counted_separately_for_each_tenant(erase, start):
     sidecar = start()
     put(sidecar, "acme", 0)
     put(sidecar, "acme", 1)
@@ -40,12 +40,12 @@ def test_each_erase_keeps_its_own_count(erase, start):
 
 
 @pytest.mark.parametrize("flag", ["--tenant", "--model", "--weights"])
-def test_a_name_that_is_not_utf8_is_refused(erase, tmp_path, flag):
+def test_erase_of_a_name_that_is_not_utf8_is_refused(erase, tmp_path, flag):
     with pytest.raises(ConfigError, match="UTF-8"):
         blocks.run(["erase", "--yes", f"--daemon=unix:{tmp_path}/unused.sock", flag, "caf\udce9"])
 
 
-def test_values_are_not_listed_as_an_earlier_checkpoint(erase, start, open_mooncake):
+def test_erase_output_does_not_mistake_mooncake_values_for_kv_of_an_earlier_checkpoint(erase, start, open_mooncake):
     sidecar = start()
     store = open_mooncake(sidecar)
     store.put("key", b"value")
@@ -56,7 +56,7 @@ def test_values_are_not_listed_as_an_earlier_checkpoint(erase, start, open_moonc
     assert "checkpoints" not in erase([sidecar], f"--weights={'f' * 16}")[1]
 
 
-def test_an_erase_without_a_key_names_the_instances_that_only_the_router_knows(erase, start, monkeypatch):
+def test_erase_through_the_router_fails_and_lists_the_instances_whose_sidecars_it_cannot_reach(erase, start, monkeypatch):
     sidecar = start()
 
     async def list_targets(_):
@@ -78,7 +78,7 @@ def test_an_erase_without_a_key_names_the_instances_that_only_the_router_knows(e
     assert "The engines of http://listed keep their own prefix caches" in output
 
 
-def test_a_bucket_that_several_sidecars_sweep_is_counted_once(erase, start, monkeypatch):
+def test_erase_counts_the_blocks_of_a_bucket_once_even_if_several_sidecars_share_it(erase, start, monkeypatch):
     def report(eraser, _):
         return TierErasure(eraser._tier, is_done=True, num_unattributed=16 if eraser._tier in ("disk", "object store") else 0)
 

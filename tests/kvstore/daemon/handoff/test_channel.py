@@ -138,7 +138,7 @@ def rpcs(monkeypatch):
     return counts
 
 
-async def test_one_write_and_no_rpc_carry_the_tickets_of_all_ranks(cluster, rpcs, monkeypatch):
+async def test_kv_requests_of_all_decode_ranks_are_sent_in_one_channel_write_without_an_rpc(cluster, rpcs, monkeypatch):
     monkeypatch.setattr(peers, "_GATHER_SECONDS", 60.0)
     prefill = await cluster.engine("p", 2)
     decode = await cluster.engine("d", 4)
@@ -152,7 +152,7 @@ async def test_one_write_and_no_rpc_carry_the_tickets_of_all_ranks(cluster, rpcs
     assert not rpcs
 
 
-async def test_segments_cost_no_rpc_and_are_reported_once(tmp_path, rpcs, caplog, monkeypatch):
+async def test_handoff_in_many_segments_needs_no_rpc_and_is_reported_once(tmp_path, rpcs, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     counted = []
     monkeypatch.setattr(Exporter, "count_sent", lambda _, traffic, report, error: counted.append((report.request, error)))
@@ -175,7 +175,7 @@ async def test_segments_cost_no_rpc_and_are_reported_once(tmp_path, rpcs, caplog
         assert (await call(node.control, api.GET_HANDOFF, "second")).bytes == 20 * CACHE.block_bytes
 
 
-async def test_outcomes_are_bounded_and_a_reused_name_starts_anew(monkeypatch):
+async def test_handoff_reports_are_bounded_and_a_reused_request_id_starts_a_new_report(monkeypatch):
     monkeypatch.setattr(connector, "_MAX_REQUESTS", 4)
     table = connector.Outcomes()
     report = m.HandoffReport("r", TICKET.target, TICKET.target, "tcp", 1, 100, 1, 0.0, 0.0)
@@ -276,7 +276,7 @@ async def test_invalid_tickets_fail_only_their_request(cluster, engines):
     await call(cluster.p.control, api.GET_STATUS, Empty())
 
 
-async def test_invalid_answers_fail_only_the_loads_from_that_peer(cluster, engines):
+async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, engines):
     """A promise in place of the KV must not pass for its arrival."""
     agent = engines[1][0][0]
     accepted = asyncio.Queue()
@@ -348,7 +348,7 @@ def test_error_with_a_long_invalid_name_can_be_decoded():
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
-async def test_odd_names_harm_only_their_own_request(cluster, listen):
+async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_requests(cluster, listen):
     prefill, decode = [await cluster.engine(name, 1, listen=listen) for name in "pd"]
     p = prefill[0][0]
     d = decode[0][0]
@@ -373,7 +373,7 @@ async def test_odd_names_harm_only_their_own_request(cluster, listen):
         assert not (await call(node.control, api.GET_STATUS, Empty())).holdings
 
 
-async def test_abort_that_overtakes_a_push_rpc_is_repeated(cluster, monkeypatch):
+async def test_abort_that_arrives_before_its_push_rpc_still_fails_the_load(cluster, monkeypatch):
     [(p, _)] = await cluster.engine("p", 1, listen="localhost:0")
     [(d, _)] = await cluster.engine("d", 1)
     is_pushing = threading.Event()
@@ -469,7 +469,7 @@ async def test_lost_decode_sidecar_releases_the_prompts_that_it_requested(tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["tcp", "shm"])
-async def test_only_the_last_chunks_are_unsent_when_eight_prefills_end(tmp_path, path):
+async def test_eight_interleaved_prefills_send_all_but_their_last_chunk_while_they_compute(tmp_path, path):
     """The prefills take turns, and the staging pools hold less than a third of their prompts."""
     prompts = {f"r{index}": list(range(10 * index, 10 * index + 10)) for index in range(8)}
     async with (

@@ -79,7 +79,7 @@ async def test_a_peer_fills_the_blocks_that_the_engine_chose(ends: Ends) -> None
     await eventually(lambda: all_free(ends.daemon), "free")
 
 
-async def test_layers_are_counted_as_they_arrive(ends: Ends) -> None:
+async def test_await_layers_reports_the_number_of_complete_layers_as_they_arrive(ends: Ends) -> None:
     tickets = ends.receive(cached=POOL.block_tokens)
     ticket = await anext(tickets)
     wanted = AwaitGrant(ticket.grant.grant, ticket.grant.epoch)
@@ -100,7 +100,7 @@ async def test_layers_are_counted_as_they_arrive(ends: Ends) -> None:
         await anext(late)
 
 
-async def test_stream_ends_with_the_error_that_ends_the_grant(ends: Ends) -> None:
+async def test_receive_rpc_raises_the_error_of_its_cancelled_or_expired_grant(ends: Ends) -> None:
     tickets = ends.receive()
     await anext(tickets)
     waiting = asyncio.ensure_future(anext(tickets))
@@ -132,7 +132,7 @@ async def test_invalid_blocks_are_refused_even_if_the_prompt_is_fully_cached(end
     assert await all_free(ends.daemon)
 
 
-async def test_an_engine_with_more_blocks_than_fit_is_refused(tmp_path: Path) -> None:
+async def test_engine_whose_blocks_do_not_fit_in_the_pool_is_refused(tmp_path: Path) -> None:
     async with directory_server(tmp_path / "directory.sock"):
         daemon = LocalDaemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
         await daemon.start()

@@ -228,7 +228,7 @@ async def test_unused_grant_expires_and_its_waiter_gets_the_error(pair: Pair[Loc
         assert await all_free(pair.target)
 
 
-async def test_revoking_a_grant_ends_it_for_all_and_is_idempotent(pair: Pair[LocalDaemon]) -> None:
+async def test_revoking_a_grant_fails_both_its_sender_and_its_receiver_and_is_idempotent(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -326,7 +326,7 @@ async def test_target_killed_during_a_push_fails_it_and_serves_after_its_restart
                 assert await decode.await_grant(again) == again.grant.blocks
 
 
-async def test_incompatible_pages_are_refused_with_every_difference(pair: Pair[LocalDaemon]) -> None:
+async def test_push_to_another_kv_layout_or_model_is_refused_with_the_differing_fields(pair: Pair[LocalDaemon]) -> None:
     async with Worker(pair.source.socket_dir, worker_info()) as prefill:
         await prefill.acquire(OwnerId("s"), 3)
         wide = replace(LAYOUT, heads=4)
@@ -342,7 +342,9 @@ async def test_incompatible_pages_are_refused_with_every_difference(pair: Pair[L
                 await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
 
 
-async def test_invalid_attachments_and_grants_are_refused(pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_worker_attachments_and_grants_are_refused(
+    pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture
+) -> None:
     daemon = pair.target
     huge = replace(LAYOUT, block_tokens=4096)
     with pytest.raises(MemoryUnavailableError, match=r"65536 bytes.*1572864.*--pool-bytes"):

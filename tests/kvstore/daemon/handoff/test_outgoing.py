@@ -225,7 +225,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_only_granted_pages_are_announced_and_the_report_is_returned(world: World) -> None:
+async def test_push_sends_only_the_pages_within_its_grant_and_returns_the_handoff_report(world: World) -> None:
     world.engine.handoff.room.set()
     spans = [PagesReady(0, 1, 0, 4), PagesReady(0, 1, 2, 4), PagesReady(1, 1, 8, 100)]
     assert await world.carry(*spans, None) == REPORT
@@ -237,7 +237,7 @@ async def test_only_granted_pages_are_announced_and_the_report_is_returned(world
     assert world.store.counts().free == LAYOUT.blocks
 
 
-async def test_sent_bytes_count_for_their_namespace_also_in_store_reads(world: World) -> None:
+async def test_bytes_of_handoffs_and_peer_reads_are_counted_under_the_namespace_of_their_blocks(world: World) -> None:
     acme = Namespace("acme")
     owner = OwnerId("acme's")
     reader = OwnerId("neighbour")
@@ -370,7 +370,7 @@ class Restless:
         return False
 
 
-async def test_invalid_record_fails_its_push_but_not_the_next_one(world: World) -> None:
+async def test_invalid_page_announcement_fails_its_push_but_not_the_next_one(world: World) -> None:
     for span in (
         PagesReady(2, 1, 0, 10),
         PagesReady(0, 3, 0, 10),
@@ -411,7 +411,7 @@ async def test_a_hand_off_that_breaks_while_the_worker_computes_ends_the_push_at
     assert str(world.pushes.records()[0].error) == "the peer died [elapsed=0.000s]"  # of the test's clock
 
 
-async def test_records_are_bounded_and_newest_first(world: World) -> None:
+async def test_handoff_history_keeps_the_latest_100_entries_newest_first(world: World) -> None:
     for i in range(120):
         world.engine.handoff = FakeHandoff()
         cast("ManualClock", world.pushes.clock).advance(1)

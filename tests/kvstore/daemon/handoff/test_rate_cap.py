@@ -24,7 +24,7 @@ def scrape(url):
     return {(s.name.removeprefix("kvferry_sidecar_"), *sorted(s.labels.values())): s.value for f in families for s in f.samples}
 
 
-def test_pools_share_the_cap_and_metrics_report_it(caplog):
+def test_all_pools_of_a_sidecar_share_the_send_rate_cap_and_metrics_report_it(caplog):
     caplog.set_level(logging.INFO)
     options = {"path": "tcp", "max_send_rate": "32Mbit", "metrics_listen": "127.0.0.1:0"}
     received = np.zeros_like(KV)

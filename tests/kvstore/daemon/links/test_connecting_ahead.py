@@ -41,14 +41,14 @@ def test_hand_offs_use_the_links_that_were_opened_in_advance():
             assert linked == Routes(num_heads, num_sources, num_targets).list_sources(rank)
 
 
-def test_no_link_goes_to_another_role_model_or_layout():
+def test_links_are_opened_in_advance_only_from_prefill_to_decode_with_the_same_model_and_layout():
     other = replace(FINGERPRINT, model="other")
     for target in (make_pool(Role.PREFILL), make_pool(Role.DECODE, fingerprint=other), make_pool(Role.DECODE, num_heads=4)):
         assert not ahead.sends_to(make_pool(Role.BOTH), target)
     assert not ahead.sends_to(make_pool(Role.DECODE), make_pool(Role.BOTH))
 
 
-async def test_first_hand_off_finds_its_links_and_channel_despite_a_frozen_sidecar(tmp_path, monkeypatch):
+async def test_first_handoff_uses_connections_opened_in_advance_although_another_sidecar_is_frozen(tmp_path, monkeypatch):
     links = []
     channels = []
     thawed = asyncio.Event()
@@ -90,7 +90,7 @@ async def test_first_hand_off_finds_its_links_and_channel_despite_a_frozen_sidec
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-async def test_prefill_sidecar_links_eight_ranks_to_ep144_within_64_threads(tmp_path):
+async def test_prefill_sidecar_connects_8_ranks_to_144_decode_ranks_with_at_most_64_threads(tmp_path):
     async with directory_server(tmp_path / "directory.sock") as directory, AsyncExitStack() as stack:
         decode = stack.enter_context(RanksProcess(tmp_path, Path.TCP, LAYOUT))
         decode.call("add_targets", 144)

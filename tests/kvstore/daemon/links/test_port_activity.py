@@ -17,7 +17,7 @@ class FakePort:
         return "mlx5_0/1"
 
 
-def test_cross_traffic_counts_words_and_excludes_the_probe(tmp_path):
+def test_cross_traffic_rate_is_computed_from_port_counters_without_the_probes_own_bytes(tmp_path):
     (folder := tmp_path / "sys/class/infiniband/mlx5_0/ports/1/counters").mkdir(parents=True)
 
     def read(at, sent_words, received_words):
@@ -32,7 +32,7 @@ def test_cross_traffic_counts_words_and_excludes_the_probe(tmp_path):
     assert read(4, 0, 0).compute_cross_rate(after, "mlx5_0/1") == 0, "the counters were reset"
 
 
-def test_flaps_add_up_until_the_carrier_has_been_stable(monkeypatch):
+def test_link_flap_count_accumulates_and_resets_once_the_carrier_is_stable(monkeypatch):
     totals = iter([7, 9, 11, 11, 11, 12])
     carriers = Carriers()
     monkeypatch.setattr(netlink, "read_carrier_changes", lambda _: next(totals))

@@ -75,7 +75,7 @@ async def test_cli_probes_sidecars_that_have_no_router_or_engine(tmp_path, capsy
         assert "--daemon" in (await run_cli(capsys, f"--daemon={nodes[0].control}"))[1]
 
 
-async def test_streams_leave_an_avoided_rail_and_return(tmp_path):
+async def test_tcp_streams_move_off_an_avoided_rail_and_return_when_it_is_allowed_again(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         sender, receiver = [await cluster.sidecar(name, path=TCP, data_from=",".join(RAILS)) for name in "pd"]
         prefill, decode = [await cluster.engine(name, 2) for name in "pd"]
@@ -112,7 +112,7 @@ async def test_one_peer_probes_at_a_time_and_an_abandoned_grant_expires(tmp_path
         assert len({(await call(control, links.OPEN_PROBE, Empty())).window for _ in range(2)}) == 2
 
 
-async def test_malformed_polls_are_refused(tmp_path):
+async def test_malformed_link_report_requests_are_refused(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         control = (await cluster.sidecar("a")).control
         for request in (
@@ -142,7 +142,7 @@ async def test_vllm_requests_avoid_a_degraded_sender_but_are_served_if_all_links
 
 @pytest.mark.slow
 @pytest.mark.extended
-async def test_a_released_sidecar_is_named_and_the_others_are_probed(tmp_path, capsys):
+async def test_sidecar_too_old_for_link_probes_is_reported_and_the_others_are_probed(tmp_path, capsys):
     async with admin_api(tmp_path) as admin:
         daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released"))
         admin.sidecars.stack.push_async_callback(daemon.close)

@@ -21,7 +21,7 @@ from kvferry.kvstore.daemon.links.traffic import Totals, TrafficWatch
         ("3:cpuset:/\n2:cpu,cpuacct:/not/mounted", "cpu", "throttled_time 6000000"),
     ],
 )
-def test_a_cgroup_limit_counts_as_starvation(membership, folder, line, tmp_path, monkeypatch):
+def test_cgroup_throttling_counts_as_cpu_starvation(membership, folder, line, tmp_path, monkeypatch):
     stat = tmp_path / "sys/fs/cgroup" / folder / "cpu.stat"
     for file, text in ((tmp_path / "proc/self/cgroup", membership), (stat, "nr_periods 1")):
         file.parent.mkdir(parents=True)
@@ -32,7 +32,7 @@ def test_a_cgroup_limit_counts_as_starvation(membership, folder, line, tmp_path,
     assert read().stalled == pytest.approx(0.6)
 
 
-def test_a_late_wake_up_counts_as_starvation(tmp_path, monkeypatch):
+def test_late_thread_wake_up_counts_as_cpu_starvation(tmp_path, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=time.sleep)
     monkeypatch.setattr(starvation, "time", clock)
     with starvation.StarvationMeter(tmp_path).watch() as read:
@@ -42,7 +42,7 @@ def test_a_late_wake_up_counts_as_starvation(tmp_path, monkeypatch):
         assert read().stalled > 0.9
 
 
-def test_traffic_is_summed_over_a_peers_pools_and_a_counter_reset_is_not_slow():
+def test_traffic_is_summed_over_a_peers_pools_and_a_counter_reset_is_not_taken_for_a_slow_link():
     watch = TrafficWatch()
 
     def sample(now, nbytes, seconds):

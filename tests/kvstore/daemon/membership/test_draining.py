@@ -121,7 +121,9 @@ async def test_one_directory_timeout_loses_no_block(tmp_path: FilePath, monkeypa
         assert (await drain(old, 20)).handed_over == 4
 
 
-async def test_a_prompt_that_finds_no_room_does_not_stop_the_others(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drain_migrates_the_other_prompts_if_the_peer_has_no_room_for_one(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
     move = Migration._move
 
     async def moved(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> int:
@@ -186,7 +188,7 @@ async def test_node_stops_at_the_drain_deadline_even_with_running_work(tmp_path:
         assert (await patient).holders == 1
 
 
-async def test_blocks_are_accepted_only_from_a_listed_node_that_is_draining(tmp_path: FilePath) -> None:
+async def test_migrated_blocks_are_accepted_only_from_a_registered_node_that_is_draining(tmp_path: FilePath) -> None:
     async with (
         daemons(tmp_path, "a", "b") as (directory, (stranger, daemon)),
         Worker(stranger.socket_dir, worker_info()),

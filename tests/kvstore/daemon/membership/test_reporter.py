@@ -76,7 +76,7 @@ async def running(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     await asyncio.gather(made.task, return_exceptions=True)
 
 
-async def test_only_changes_are_reported(running: Running) -> None:
+async def test_only_stored_and_removed_blocks_are_reported_to_the_directory_after_the_first_report(running: Running) -> None:
     directory = running.directory
     await directory.announce(NODE, 60)
     running.store(ONE)
@@ -91,7 +91,7 @@ async def test_only_changes_are_reported(running: Running) -> None:
     assert (await running.located(ONE), await running.located(OTHER)) == (3, 5)
 
 
-async def test_node_that_is_listed_late_reports_its_blocks_promptly(running: Running) -> None:
+async def test_node_that_appears_late_in_the_directory_reports_its_blocks_promptly(running: Running) -> None:
     running.store(ONE)
     await running.until(lambda: len(running.directory.reports) > 4)
     assert await running.located(ONE) == 0
@@ -134,7 +134,9 @@ async def test_new_pool_replaces_the_reported_inventory(running: Running) -> Non
     assert (await running.located(ONE), await running.located(OTHER)) == (0, 5)
 
 
-async def test_a_disk_is_listed_without_intervals_and_its_latest_prefix_first(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_blocks_are_reported_without_pauses_and_the_most_recently_used_prefix_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)
     prefixes = [block_keys(Namespace(str(index)), Fingerprint("m", "r", "float32"), 1, range(500)) for index in range(12)]
     disk = DiskIndex(6000)
@@ -154,7 +156,7 @@ async def test_a_disk_is_listed_without_intervals_and_its_latest_prefix_first(mo
     assert set(listed[:500]) == set(prefixes[3])
 
 
-async def test_a_large_pool_fills_its_own_directory_only_for_another_pool(
+async def test_large_pool_reports_its_blocks_to_the_directory_only_once_another_pool_can_read_them(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reporter_module, "_MAX_BLOCKS_WITHOUT_READER", 4)
@@ -169,7 +171,9 @@ async def test_a_large_pool_fills_its_own_directory_only_for_another_pool(
     assert await directory.locate(ONE) == (Replica(NODE.address, 5),)
 
 
-async def test_an_unlisted_node_with_a_large_disk_does_not_resync_in_a_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_with_a_large_disk_does_not_resync_in_a_loop_while_the_directory_does_not_list_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)
     disk = DiskIndex(40_000)  # Ranking it takes two steps, so the first report is empty.
     disk.place(Stored(ONE[0], None), 0)

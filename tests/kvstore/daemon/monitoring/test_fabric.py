@@ -32,7 +32,7 @@ def test_counters_are_classified_by_cause(counts, cause):
     assert classify({Signal.SENT_PACKETS: 10**6} | {Signal(name): count for name, count in counts.items()}).cause is cause
 
 
-def test_capped_sender_is_not_a_fault():
+def test_sender_throttled_by_max_send_rate_is_not_diagnosed_as_a_network_fault():
     found = classify({Signal.THROTTLED_MICROSECONDS: 1_500_000})
     assert (found.cause, found.is_capped, found.evidence) == (None, True, ("--max-send-rate delayed the sender for 1.5 s",))
 

@@ -131,7 +131,7 @@ async def test_occupied_port_is_a_configuration_error(tmp_path):
         pytest.param(b"GET /health HTTP/1.1\r\nx: " + b"x" * 17_000, 431, id="long"),
     ],
 )
-async def test_listener_status_codes(head, status):
+async def test_http_listener_returns_the_right_status_for_each_request_and_no_body_for_head(head, status):
     async with serve_http("127.0.0.1:0", ROUTES) as port:
         response = await exchange(port, head + b"\r\n\r\n")
     assert response.startswith(b"HTTP/1.1 %d " % status)

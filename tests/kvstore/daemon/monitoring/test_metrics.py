@@ -13,7 +13,9 @@ from tests.workers.conftest import wait_until
 
 
 @pytest.mark.parametrize(("limit", "num_retained"), [("24h", 6), ("10ms", 0), ("0", 0)])
-def test_metrics_count_prefetches_and_retention_within_its_limit(start_sidecar, attach, caplog, limit, num_retained):
+def test_metrics_report_prefetch_outcomes_retained_blocks_and_the_predicted_hit_ratio(
+    start_sidecar, attach, caplog, limit, num_retained
+):
     caplog.set_level("INFO")
     worker = attach(start_sidecar(node="n", max_retention=limit, metrics_listen="127.0.0.1:0"))
     url = next(word for word in caplog.text.split() if word.startswith("url=")).removeprefix("url=").strip('"')

@@ -27,7 +27,7 @@ def test_keys_of_extra_hicache_pools_keep_their_stored_format():
     assert [key.hex() for key in keys] == ["283828c548d1706f6f6c0a0b0c0d0e0f", "293828c548d1706f6f6c0a0b0c0d0e0f"]
 
 
-async def test_extra_pools_are_evicted_with_their_pages(tmp_path, monkeypatch):
+async def test_blocks_of_extra_hicache_pools_are_evicted_with_their_kv_pages(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr(stores, "get_stage_fingerprint", lambda _: HICACHE)
     objects = tmp_path / "objects"

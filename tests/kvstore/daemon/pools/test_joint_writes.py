@@ -54,7 +54,7 @@ def test_jointly_written_blocks_are_cached_when_the_last_rank_commits(ranks):
 
 
 @pytest.mark.parametrize("ending", ["release", "timeout"])
-def test_an_unfinished_write_caches_nothing_and_keeps_its_writers_blocks(ranks, monkeypatch, ending):
+def test_write_that_one_rank_abandons_caches_nothing_and_its_blocks_are_not_reused_while_others_write(ranks, monkeypatch, ending):
     if ending == "timeout":
         monkeypatch.setattr(joint_writes, "_WAIT_SECONDS", 0)
     slow = reserve(ranks[0], 0)
@@ -82,7 +82,7 @@ def test_blocks_of_a_frozen_writer_stay_in_quarantine(ranks, monkeypatch, num_le
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_only_blocks_with_every_part_are_cached(seed):
+async def test_block_is_cached_only_if_every_rank_has_written_its_shard(seed):
     """Writers of overlapping prompts start, write, commit and abort in any order, in a pool that must evict."""
     rng = random.Random(seed)
     pool = BlockPool(12)

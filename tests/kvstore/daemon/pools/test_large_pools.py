@@ -97,7 +97,7 @@ async def test_vllm_and_probes_wait_while_the_sidecar_allocates(tmp_path, slow_h
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-async def test_client_waits_exactly_while_there_is_progress(tmp_path, slow_host, stalls):
+async def test_client_waits_past_its_timeout_only_while_the_sidecar_makes_allocation_progress(tmp_path, slow_host, stalls):
     config = DaemonConfig(socket_dir=tmp_path / "s", pool_bytes=MIB, store_bytes=2 * MIB)
     async with serve(config):
         (config.socket_dir / "progress").touch()
@@ -119,7 +119,7 @@ async def test_client_waits_exactly_while_there_is_progress(tmp_path, slow_host,
             await asyncio.to_thread(client.close)
 
 
-def test_wait_ends_a_timeout_after_the_last_progress(tmp_path):
+def test_timeout_for_the_sidecar_counts_from_its_last_progress_report(tmp_path):
     assert progress.extend_wait(tmp_path, 3600) == 0
     progress.Progress(tmp_path).report(None, "working")
     assert 3000 < progress.extend_wait(tmp_path, 3600) <= 3600
@@ -128,7 +128,7 @@ def test_wait_ends_a_timeout_after_the_last_progress(tmp_path):
         assert progress.extend_wait(tmp_path, 3600) == 0
 
 
-def test_long_call_counts_as_progress_while_it_uses_cpu_time(tmp_path, monkeypatch):
+def test_long_memory_registration_is_reported_as_progress_while_it_uses_cpu_time(tmp_path, monkeypatch):
     monkeypatch.setattr(progress, "_POLL_SECONDS", 0.001)
     shown = progress.Progress(tmp_path)
     deadline = time.monotonic() + 60
@@ -170,7 +170,9 @@ async def test_engine_retries_while_a_restarted_sidecar_lacks_memory(tmp_path, m
 
 @pytest.mark.parametrize("options", [{"pool_bytes": MIB}, {"pool_bytes": 4096, "grow_pool": True}])
 @pytest.mark.parametrize("num_store_ranks", [1, 4])
-async def test_pools_follow_their_gpus_and_a_shared_store_is_spread(tmp_path, monkeypatch, options, num_store_ranks):
+async def test_pools_use_the_numa_node_of_their_gpu_and_a_shared_store_uses_all_nodes(
+    tmp_path, monkeypatch, options, num_store_ranks
+):
     nodes = [NumaNode(each, frozenset({each})) for each in range(2)]
     placed = []
     gpus = {f"0000:{rank}b:00.0": SimpleNamespace(numa_node=rank // 2, path=()) for rank in range(4)}

@@ -64,7 +64,7 @@ def test_miss_on_an_evicted_block_is_attributed_to_eviction_and_counted() -> Non
     )
 
 
-def test_what_was_sent_is_counted_by_namespace() -> None:
+def test_sent_bytes_are_counted_by_namespace() -> None:
     world = World()
     world.prefill("r1-1", KEYS[:1])
     for request, namespace in (("r1-1", ACME), ("r2-1", ACME), ("read-1", Namespace("other")), ("probe-1-1", ACME)):
@@ -84,7 +84,7 @@ def test_miss_after_a_layout_change_is_attributed_to_the_layout() -> None:
     assert never == LookupPart(2, 1, MissReason.NEVER_STORED)
 
 
-def test_probes_are_not_counted_and_namespaces_are_bounded() -> None:
+def test_lookup_statistics_ignore_probe_requests_and_keep_a_bounded_number_of_namespaces() -> None:
     world = World()
     world.prefill("probe-1-1", KEYS[:2])
     assert world.lookups.uses() == ()
@@ -105,7 +105,7 @@ def test_cache_salts_are_counted_under_their_tenant():
     assert world.lookups.of("r2")[0].namespace == salted
 
 
-async def test_lookup_wakes_the_reader_of_a_long_journal() -> None:
+async def test_miss_is_attributed_to_eviction_even_after_a_burst_of_thousands_of_evictions() -> None:
     world = World()
     world.use(replace(LAYOUT, blocks=4096))
     following = asyncio.create_task(world.lookups.run())

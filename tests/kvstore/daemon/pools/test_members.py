@@ -22,7 +22,7 @@ def hold(worker, request):
     return owner
 
 
-def test_pool_has_store_bytes_for_each_rank(start_sidecar, attach):
+def test_shared_pool_size_is_store_bytes_times_the_number_of_ranks(start_sidecar, attach):
     attached = attach(start_sidecar(store_bytes="2MiB"), num_ranks=3).attached
     assert (attached.arena_bytes, attached.layout.blocks) == (6 << 20, 3 * 512)
 
@@ -42,7 +42,7 @@ def test_engines_hit_each_others_blocks(attach):
     assert other.call(api.ACQUIRE, Acquire(member_owner("r", other.attached.membership), KEYS, 7)).cached_blocks == 6
 
 
-def test_holds_end_with_the_last_worker_of_their_engine(attach):
+def test_blocks_that_an_engine_holds_are_freed_when_its_last_worker_detaches(attach):
     first = attach(None, "a")
     second = attach(first.sidecar, "a")
     other = attach(first.sidecar, "b")
@@ -61,7 +61,7 @@ def test_holds_end_with_the_last_worker_of_their_engine(attach):
     assert other.owners() == {theirs}
 
 
-def test_another_format_is_refused_until_all_have_left(attach):
+def test_engine_with_other_weights_is_refused_until_all_engines_have_left_the_shared_pool(attach):
     updated = replace(WORKER, fingerprint=Fingerprint("m", "newer", "float32"))
     first = attach(None, "a")
     second = attach(first.sidecar, "b")
@@ -74,7 +74,7 @@ def test_another_format_is_refused_until_all_have_left(attach):
 
 
 @pytest.mark.parametrize("method", [api.ACQUIRE, api.LEASE], ids=["acquire", "lease"])
-def test_restore_that_outlives_its_engine_holds_nothing(start_sidecar, attach, slow_disk, tmp_path, method):
+def test_disk_restore_holds_no_blocks_if_its_engine_detaches_meanwhile(start_sidecar, attach, slow_disk, tmp_path, method):
     writer = attach(start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="2MiB"))
     writer.store(KEYS)
     writer.wait_for_disk(6)

@@ -59,7 +59,7 @@ async def test_store_copy_needs_at_most_twice_the_descriptors_of_staging(model, 
 
 
 @pytest.mark.parametrize("tier", ["disk_dir", "object_url"])
-async def test_tiers_keep_one_format_whatever_the_order_in_memory(tmp_path, tier):
+async def test_disk_and_object_tiers_are_readable_by_pools_with_another_axis_order(tmp_path, tier):
     place = tmp_path / "tier"
     place.mkdir()
     options = {"disk_dir": place, "disk_bytes": STORE_BYTES} if tier == "disk_dir" else {"object_url": place.as_uri()}
@@ -74,7 +74,7 @@ async def test_tiers_keep_one_format_whatever_the_order_in_memory(tmp_path, tier
         await require_hit(reader, writer)
 
 
-async def test_released_engine_never_gets_an_order_that_it_did_not_announce(tmp_path):
+async def test_engine_of_an_earlier_release_gets_a_pool_only_in_its_own_axis_order(tmp_path):
     old = replace(worker_info(Role.STORE, WHOLE), target="engine", engine_id="old")
     async with cluster_in(tmp_path) as cluster:
         node = await cluster.sidecar("a", store_bytes=STORE_BYTES)
@@ -97,7 +97,7 @@ async def test_released_engine_never_gets_an_order_that_it_did_not_announce(tmp_
 
 
 @pytest.mark.parametrize(("whole", "sizes"), [(WHOLE, (1, 4)), (WHOLE, (8, 1)), (LATENT, (2, 4))])
-async def test_peers_of_different_orders_exchange_verified_blocks(tmp_path, whole, sizes):
+async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_path, whole, sizes):
     async with cluster_in(tmp_path) as cluster:
         for name in "ab":
             await cluster.sidecar(name, store_bytes=STORE_BYTES, verify=Verify.FULL)
@@ -107,7 +107,7 @@ async def test_peers_of_different_orders_exchange_verified_blocks(tmp_path, whol
 
 
 @pytest.mark.slow
-async def test_released_sidecar_shares_blocks_as_a_peer_and_through_its_disk(tmp_path):
+async def test_sidecar_of_an_earlier_release_shares_blocks_as_a_peer_and_through_its_disk(tmp_path):
     within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
     flags = f"--store-bytes={STORE_BYTES}", f"--disk-dir={tmp_path / 'disk'}", f"--disk-bytes={STORE_BYTES}", "--verify=full"
     async with cluster_in(tmp_path) as cluster:

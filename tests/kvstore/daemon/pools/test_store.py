@@ -213,14 +213,14 @@ def test_write_window_covers_the_uncached_pages_until_the_last_one_arrives(world
     assert world.windows.closed == [grant.grant]
 
 
-def test_a_fully_cached_prompt_opens_no_window(world: World) -> None:
+def test_a_fully_cached_prompt_opens_no_write_window(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     world.open(tokens=8, keys=KEYS[:2])
     assert world.windows.open == {}
 
 
-def test_a_grant_is_not_complete_before_its_window_has_quiesced(world: World) -> None:
+def test_a_grant_is_not_complete_before_its_write_window_has_quiesced(world: World) -> None:
     world.windows.landing = True
     grant = world.open()
     world.arrive(grant)
@@ -256,7 +256,7 @@ ENDS = pytest.mark.parametrize("end", ["revoke", "release", "expire", "worker_le
 
 
 @ENDS
-def test_blocks_of_an_ended_grant_are_held_until_its_window_has_quiesced(world: World, end: str) -> None:
+def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(world: World, end: str) -> None:
     world.windows.landing = True
     grant = world.open(tokens=6)
     end_it(world, grant, end)
@@ -290,7 +290,7 @@ def test_revoking_an_unknown_grant_is_no_error(world: World) -> None:
     assert world.settled == []
 
 
-def test_worker_owns_a_grant_only_after_adopting_it(world: World) -> None:
+def test_worker_cannot_extend_or_cache_the_blocks_of_a_grant_that_is_still_pending(world: World) -> None:
     grant = world.open()
     owner = decode_owner(grant.request)
     with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
@@ -349,7 +349,7 @@ def test_quarantine_is_reported_with_its_grant_when_it_begins_and_ends(world: Wo
     assert all("the worker left" in line for line in (entered, left))
 
 
-def test_failures_are_remembered_within_a_bound(world: World) -> None:
+def test_error_of_a_failed_grant_is_forgotten_after_many_later_failures(world: World) -> None:
     first = last = world.open("first")
     world.store.revoke(first.grant, first.epoch, LOST)
     for i in range(1100):
@@ -369,7 +369,7 @@ def ask_for(seconds: float, world: World, request: str) -> None:
         world.clock.advance(0.1)
 
 
-def test_grant_is_preempted_by_a_prefill_that_it_may_be_waiting_for(world: World) -> None:
+def test_grant_is_preempted_to_free_blocks_for_a_prefill_that_may_be_deadlocked_with_it(world: World) -> None:
     grant = world.open("b", tokens=20)
     ask_for(DEADLOCK_SECONDS, world, "a")
     assert world.settled == []
@@ -382,7 +382,7 @@ def test_grant_is_preempted_by_a_prefill_that_it_may_be_waiting_for(world: World
     assert len(world.store.acquire(prefill_owner(RequestId("a")), (), 5).blocks) == 5
 
 
-def test_request_that_has_waited_long_preempts_any_grant(world: World) -> None:
+def test_request_that_has_waited_long_for_blocks_preempts_any_grant(world: World) -> None:
     """The ids may say otherwise, where requests wait for others in an engine's queue."""
     grant = world.open("a", tokens=20)
     ask_for(3 * DEADLOCK_SECONDS, world, "b")
@@ -393,7 +393,7 @@ def test_request_that_has_waited_long_preempts_any_grant(world: World) -> None:
     assert grant.grant in world.settled
 
 
-def test_grant_is_preempted_if_the_other_blocks_are_pinned(world: World) -> None:
+def test_grant_is_preempted_for_a_waiting_prefill_if_the_other_blocks_are_pinned(world: World) -> None:
     before = prefill_owner(RequestId("before"))
     world.store.seal(before, world.store.acquire(before, (), 3).blocks, KEYS[:3])
     world.store.release(before)

@@ -63,7 +63,7 @@ async def test_grant_callback_runs_on_the_completing_thread_without_waking_the_e
     wake.assert_not_called()
 
 
-async def test_a_failed_grant_shows_in_the_status_and_concludes_only_once_quiescent(pool):
+async def test_revoked_grant_keeps_its_blocks_in_quarantine_until_its_writes_have_stopped(pool):
     store = pool.generation.store
     grant = receive(pool)
     store._ledger.windows.close_window.return_value = False
@@ -78,13 +78,13 @@ async def test_a_failed_grant_shows_in_the_status_and_concludes_only_once_quiesc
 
 
 @pytest.mark.parametrize(("blocks", "num_cached"), [((-1, 0), 1), ((0, -1), 1), ((0, 0), 0), ((0, 1), -1), ((0, 1 << 70), 0)])
-async def test_invalid_blocks_are_refused_and_nothing_stays_held(pool, blocks, num_cached):
+async def test_receive_into_invalid_blocks_is_refused_and_holds_no_blocks(pool, blocks, num_cached):
     with pytest.raises(ProtocolError):
         pool.receive(Receive("r", 2 * LAYOUT.block_tokens, blocks, num_cached * LAYOUT.block_tokens, 60.0))
     assert not pool.status().holdings
 
 
-async def test_only_an_earlier_deadline_wakes_the_sweeper(pool):
+async def test_grant_expiry_task_is_woken_only_by_a_grant_with_an_earlier_deadline(pool):
     store = pool.generation.store
     with mock.patch.object(store, "expire", wraps=store.expire) as expire:
         receive(pool)
@@ -96,7 +96,7 @@ async def test_only_an_earlier_deadline_wakes_the_sweeper(pool):
             await pool.incoming.await_grant(grant.grant, grant.epoch)
 
 
-async def test_session_callbacks_run_once_before_grants_fail(pool):
+async def test_worker_detach_runs_session_end_callbacks_once_before_it_fails_the_grants(pool):
     events = []
     session = pool.session
     pool.incoming.watch(receive(pool).grant, lambda: events.append("grant failed"))
@@ -111,7 +111,7 @@ async def test_session_callbacks_run_once_before_grants_fail(pool):
     assert events == ["session ended", "grant failed"]
 
 
-async def test_a_recorded_handoff_reaches_history_counters_and_observer(pool):
+async def test_recorded_handoff_updates_the_history_and_byte_counters_and_calls_on_sent(pool):
     pool.pushes.record(REPORT, None, Namespace("tenant"))
     status = pool.status()
     assert [each.report for each in status.handoffs] == [REPORT]

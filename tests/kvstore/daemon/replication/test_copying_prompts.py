@@ -54,7 +54,7 @@ async def cached(daemon: LocalDaemon) -> int:
     return (await daemon.status()).pool.cached
 
 
-async def test_a_prompt_is_copied_in_steps_behind_all_other_traffic(
+async def test_prompt_is_copied_to_a_peer_in_chunks_at_background_priority(
     tmp_path: FilePath, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replicas, "_STEP_BYTES", 2 * LAYOUT.block_bytes)
@@ -87,7 +87,7 @@ async def test_a_prompt_is_copied_in_steps_behind_all_other_traffic(
         await target.release(OwnerId("r"))
 
 
-async def test_a_moved_prompt_is_forgotten_unless_others_continue_it(
+async def test_moving_a_prefix_evicts_it_at_the_source_and_is_refused_if_longer_prompts_extend_it(
     tmp_path: FilePath, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with (

@@ -27,7 +27,7 @@ def read(demand: HotPrefixTracker, reader: str, text: str, now: float, had: int 
     return hot.keys[-1].decode() if hot else None
 
 
-def test_longest_prefix_of_three_reads_becomes_hot_and_its_count_restarts() -> None:
+def test_prefix_shared_by_three_peer_reads_becomes_hot_and_its_read_count_restarts() -> None:
     demand = HotPrefixTracker()
     assert read(demand, "a", "systemA", 0.0) is None
     assert read(demand, "b", "systemB1", 1.0) is None
@@ -37,7 +37,7 @@ def test_longest_prefix_of_three_reads_becomes_hot_and_its_count_restarts() -> N
     assert read(demand, "d", "systemC", 5.0) == "systemC"
 
 
-def test_reads_are_forgotten_after_a_minute() -> None:
+def test_peer_reads_stop_counting_toward_replication_after_a_minute() -> None:
     demand = HotPrefixTracker()
     times = (0.0, 30.0, 60.0, 89.0)
     assert [read(demand, reader, "abc", now) for reader, now in zip("abcd", times, strict=True)] == [None, None, None, "abc"]

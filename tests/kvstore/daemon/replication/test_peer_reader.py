@@ -27,7 +27,9 @@ KEYS = [BlockKey(bytes([number]) * 16) for number in range(12)]
     gone=st.sets(st.integers(0, 2), max_size=1),
     order=st.randoms(use_true_random=False),
 )
-def test_blocks_after_a_gap_are_dropped(stored: int, sizes: list[int], failed: set[int], gone: set[int], order: Random) -> None:
+def test_peer_read_caches_only_the_blocks_before_the_first_failed_range(
+    stored: int, sizes: list[int], failed: set[int], gone: set[int], order: Random
+) -> None:
     """A part has ``failed``, or its blocks are ``gone`` with the worker, and they come in any order."""
     store = Store(LAYOUT, Fingerprint("m", "r", "float32"), GrantNumbers(order), ManualClock(), cast("Windows", None), 0, print)
     if stored:

@@ -114,7 +114,7 @@ def missed(here: LocalDaemon, request: str) -> list[tuple[int, int, MissReason]]
 
 
 @pytest.mark.parametrize("path", [PathPolicy.SHM, PathPolicy.TCP], ids=["shm", "tcp"])
-async def test_the_longest_prefix_is_read(tmp_path: FilePath, path: PathPolicy) -> None:
+async def test_locally_cached_prefix_is_extended_with_the_blocks_that_a_peer_has(tmp_path: FilePath, path: PathPolicy) -> None:
     async with (
         daemons(tmp_path, path, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)) as source,

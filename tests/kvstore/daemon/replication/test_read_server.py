@@ -136,7 +136,9 @@ async def test_hand_offs_outrank_peer_reads_which_outrank_copies(node: CachePool
         assert engine.traffic is traffic
 
 
-async def test_sent_blocks_of_a_damaged_prompt_are_discarded(node: CachePool, engine: FakeEngine) -> None:
+async def test_transfer_to_a_peer_is_aborted_if_the_disk_restores_only_part_of_the_prompt(
+    node: CachePool, engine: FakeEngine
+) -> None:
     """And its blocks are in quarantine until nobody can read them any more."""
     halting = Halting(node, 4, whole=False)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
@@ -175,7 +177,9 @@ async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
     assert node.last_generation.store.counts().free == BLOCKS
 
 
-async def test_start_of_a_prompt_is_kept_when_only_its_end_is_read(node: CachePool, engine: FakeEngine) -> None:
+async def test_peer_read_of_a_prompts_last_blocks_does_not_get_its_first_blocks_evicted_before_them(
+    node: CachePool, engine: FakeEngine
+) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
     store = node.generation.store
     owner = OwnerId("writer")
@@ -245,7 +249,7 @@ async def test_hung_disk_costs_only_part_of_the_readers_timeout(node: CachePool)
 
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
-async def test_no_blocks_are_restored_into_a_pool_whose_owner_is_unknown(node: CachePool, why: str) -> None:
+async def test_peer_read_does_not_use_the_disk_without_an_identified_attached_worker(node: CachePool, why: str) -> None:
     never = disk(node, 4)
     attendance = node.session_or_none
     assert attendance is not None

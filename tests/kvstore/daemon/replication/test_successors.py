@@ -63,6 +63,6 @@ def test_peers_are_ordered_by_longest_prefix_and_then_by_proximity(
         (replace(LAYOUT, windows=(8, 0)), False),
     ],
 )
-def test_layouts_are_compared_by_the_content_of_their_blocks(theirs: Layout, same: bool) -> None:
+def test_peer_layouts_match_only_if_their_blocks_hold_the_same_content(theirs: Layout, same: bool) -> None:
     assert same_blocks(theirs, LAYOUT) == same
     assert same_blocks(LAYOUT, theirs) == same

@@ -57,7 +57,7 @@ def test_deleted_blocks_stay_gone_after_a_restart(worker, attach):
     assert worker.probe(KEYS + OTHER) == expected
 
 
-def test_prefetch_restores_without_a_lookup_or_a_hold(worker):
+def test_prefetch_restores_blocks_without_holding_them_or_counting_a_cache_lookup(worker):
     prefetch(worker, KEYS)
     wait_until(lambda: worker.count_in_memory(KEYS) == 6 and not worker.owners())
     assert worker.status().namespaces == ()
@@ -75,7 +75,7 @@ def test_request_joins_a_running_prefetch(worker, slow_disk):
     assert slow_disk.calls == [6]
 
 
-def test_request_joins_a_prefetch_that_has_made_progress(worker, slow_disk):
+def test_request_shares_the_disk_read_of_a_prefetch_whose_first_blocks_are_already_cached(worker, slow_disk):
     prefetch(worker, KEYS)
     worker.store(KEYS[:2])
     with futures.ThreadPoolExecutor(1) as threads:

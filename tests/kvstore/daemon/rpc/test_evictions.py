@@ -79,7 +79,9 @@ async def test_block_that_is_still_on_disk_is_not_reported_as_evicted(content: C
     assert await content.told_after(forget_one) == {ONE[4]}
 
 
-async def test_feed_ends_when_evictions_can_no_longer_be_tracked(content: Content, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eviction_feed_ends_when_evictions_can_no_longer_be_tracked(
+    content: Content, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def change_pool() -> None:
         content.stored = BlockPool(8)
 

@@ -51,7 +51,7 @@ def test_uploads_wait_for_a_slow_identity_provider(server, start_worker, monkeyp
     assert len(server.objects) == 4
 
 
-async def test_a_lookup_that_times_out_still_gets_the_token_for_the_next(server, monkeypatch):
+async def test_access_token_that_arrives_after_a_lookup_timed_out_is_reused_by_the_next_lookup(server, monkeypatch):
     issue = threading.Event()
     paths = []
     server.before = lambda _, path: (paths.append(path), issue.wait(60))
@@ -89,7 +89,7 @@ def test_only_old_objects_of_a_prefix_in_use_are_renewed(server, start_worker):
     assert [each for each in before if server.objects[each] != before[each]] == [path]
 
 
-def test_sixteen_restores_wait_for_the_bucket_together(server, start_worker):
+def test_sixteen_restores_read_from_the_bucket_concurrently(server, start_worker):
     prompts = [chain(str(number), 8) for number in range(16)]
     writer = start_worker()
     for keys in prompts:
@@ -112,7 +112,7 @@ def test_a_client_keeps_waiting_for_a_restore_that_makes_progress(server, start_
 
 
 @pytest.mark.parametrize(("denied", "num_left"), [({"HEAD", "GET", "PUT", "POST", "DELETE"}, 4), ({"HEAD", "GET"}, 0)])
-def test_eviction_reports_a_refusal_instead_of_a_missing_prefix(server, start_worker, denied, num_left):
+def test_eviction_that_the_bucket_denies_reports_the_403_instead_of_a_missing_prefix(server, start_worker, denied, num_left):
     worker = upload(start_worker(), KEYS)
     server.denied_methods = denied
     with pytest.raises(PeerUnavailableError, match="403"):
@@ -120,7 +120,7 @@ def test_eviction_reports_a_refusal_instead_of_a_missing_prefix(server, start_wo
     assert len(server.objects) == num_left
 
 
-def test_eviction_needs_no_permission_to_list(server, start_worker):
+def test_eviction_needs_no_permission_to_list_the_bucket(server, start_worker):
     server.missing_status = HTTPStatus.FORBIDDEN
     worker = upload(start_worker(), KEYS[:16])
     assert [worker.sidecar.call(api.EVICT_PROMPT, EvictPrompt(object_keys=KEYS), POOL) for _ in range(2)] == [16, 0]

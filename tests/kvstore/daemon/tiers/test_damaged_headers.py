@@ -20,7 +20,7 @@ def flip(data, offset, bit):
     return data[:offset] + bytes([data[offset] ^ 1 << bit]) + data[offset + 1 :]
 
 
-def test_the_sidecar_starts_and_keeps_its_blocks(start_sidecar, attach, tmp_path):
+def test_sidecar_repairs_a_damaged_disk_index_header_at_start_and_keeps_its_blocks(start_sidecar, attach, tmp_path):
     worker = attach(start_sidecar(disk_dir=tmp_path / "disk", disk_bytes=8 * 4160))
     worker.store(keys := chain("kept", 3))
     worker.sidecar.stop()
@@ -42,19 +42,19 @@ def test_any_single_flipped_bit_in_a_header_is_repaired(tmp_path, run_seed):
 
 
 @pytest.mark.parametrize(("text", "bit"), [(b"1}  ", 1), (b"heads", 0), (b'token"', 2), (b"{", 3), (b"   ", 0)])
-def test_the_structure_of_a_released_header_is_repaired(tmp_path, text, bit):
+def test_flipped_bit_in_the_structure_of_an_earlier_releases_header_is_repaired(tmp_path, text, bit):
     (tmp_path / "index").write_bytes(flip(DESCRIPTION, DESCRIPTION.index(text), bit))
     DiskFolder(tmp_path).close()
     assert find_format(tmp_path, DESCRIPTION) == tmp_path
 
 
-def test_a_garbled_name_is_not_blamed_on_a_newer_release(tmp_path):
+def test_garbled_field_name_in_a_header_is_not_mistaken_for_a_newer_format(tmp_path):
     (tmp_path / "index").write_bytes(DESCRIPTION.replace(b"heads", b"xxxxx"))
     with contextlib.closing(DiskFolder(tmp_path)):
         assert find_format(tmp_path, DESCRIPTION) is None
 
 
-def test_a_newer_header_with_a_checksum_is_refused_even_if_it_differs_in_one_bit(tmp_path):
+def test_valid_header_of_a_newer_format_version_is_refused_and_not_repaired_as_a_bit_flip(tmp_path):
     DiskFiles(tmp_path, DESCRIPTION.replace(b'"version": 1', b'"version": 3'), LAYOUT.block_bytes, 0).close()
     with pytest.raises(ConfigError, match="format version 3"):
         DiskFolder(tmp_path)

@@ -214,7 +214,7 @@ async def test_tenant_that_floods_the_disk_stays_within_its_quota_and_evicts_no_
     await flood(world.tier)
 
 
-async def test_eviction_waits_for_the_disk(world: World) -> None:
+async def test_eviction_waits_for_a_running_disk_read_and_also_removes_the_blocks_that_it_restored(world: World) -> None:
     """What was read back for somebody meanwhile goes too, and nothing comes back after it."""
     await world.keep(5)
     with pytest.raises(InvalidRequestError, match="5 stored blocks"):
@@ -458,7 +458,9 @@ def count_written(world: World) -> int:
     return use.written if (use := world.tier.use()) else 0
 
 
-async def test_another_model_takes_only_the_space_that_it_fills(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_model_evicts_only_as_many_disk_blocks_of_the_previous_model_as_it_needs(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     content = await world.keep(6)
     await switch_model(world, "other", monkeypatch)
     others = [await store_chain(world, name, 6) for name in (b"a", b"b")]
@@ -470,7 +472,7 @@ async def test_another_model_takes_only_the_space_that_it_fills(world: World, mo
     assert [await world.tier.bring(keys, 0) for keys in others] == [6, 6]
 
 
-async def test_directories_of_separate_engines_open_as_one_and_forget_duplicates(world: World) -> None:
+async def test_disk_directories_of_two_engines_open_as_one_tier_and_a_delete_removes_both_copies(world: World) -> None:
     await world.keep(3)
     await world.stop()
     second = shutil.copytree(world.folder, world.folder.with_name("second"))
@@ -532,7 +534,9 @@ async def test_blocks_are_not_released_while_a_thread_copies_into_them(
     assert (seen, store.counts().owned) == ([3], 0)
 
 
-async def test_a_block_that_is_replaced_during_its_write_gets_no_record(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_block_that_is_replaced_during_its_disk_write_is_restored_with_the_new_content(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The key returns in another block meanwhile, and that copy is the one on disk."""
     copying = threading.Event()
     go = threading.Event()
@@ -564,7 +568,9 @@ async def test_a_block_that_is_replaced_during_its_write_gets_no_record(world: W
     assert world.content(world.store.acquire(W, KEYS[:1], 1).blocks) == content
 
 
-async def test_many_batches_in_flight_wrap_around_a_small_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocks_stay_intact_when_concurrent_writes_reuse_the_slots_of_a_full_disk(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(slots, "BATCH_BYTES", 2 * 4096)
     await world.restart()
     for name in b"abc":
@@ -584,7 +590,7 @@ async def test_many_batches_in_flight_wrap_around_a_small_disk(world: World, mon
 
 
 @pytest.mark.parametrize("seconds", [-1.0, 60.0])
-async def test_a_group_of_batches_is_written_whole_even_if_it_is_interrupted(world, monkeypatch, seconds):
+async def test_all_blocks_reach_the_disk_even_if_writing_pauses_between_batches(world, monkeypatch, seconds):
     monkeypatch.setattr(slots, "BATCH_BYTES", 4096)
     monkeypatch.setattr(disk_tier, "THREADS", 2)
     monkeypatch.setattr(disk_blocks, "GROUP_SECONDS", seconds)
@@ -594,7 +600,7 @@ async def test_a_group_of_batches_is_written_whole_even_if_it_is_interrupted(wor
     assert world.content(world.store.acquire(W, KEYS, BLOCKS).blocks) == content
 
 
-async def test_a_kept_prefix_is_written_at_once_and_outlasts_newer_ones(world: World) -> None:
+async def test_pinned_prefix_is_written_to_disk_at_once_and_outlasts_newer_prefixes(world: World) -> None:
     await world.stop()
     world.tier = DiskTier(world.node, world.arena, DiskFolder(world.folder), DISK_BYTES, DiskWrite.BACK)
     world.running = asyncio.create_task(world.tier.run())
@@ -611,7 +617,7 @@ async def test_a_kept_prefix_is_written_at_once_and_outlasts_newer_ones(world: W
 
 
 @pytest.mark.parametrize("is_value", [False, True])
-async def test_blocks_but_not_values_hit_while_records_are_read(
+async def test_kv_blocks_hit_but_mutable_values_miss_while_the_disk_index_is_loading(
     world: World, monkeypatch: pytest.MonkeyPatch, is_value: bool
 ) -> None:
     await world.keep(3)
@@ -641,7 +647,7 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
     assert await world.tier.bring(KEYS[:3], 0) == 3
 
 
-async def test_a_large_index_that_is_loading_is_not_a_stalled_disk(world, monkeypatch):
+async def test_a_large_index_that_is_loading_is_not_reported_as_a_stalled_disk(world, monkeypatch):
     await world.keep(3)
     waiting = threading.Event()
     go = threading.Event()
@@ -662,7 +668,7 @@ async def test_a_large_index_that_is_loading_is_not_a_stalled_disk(world, monkey
         go.set()
 
 
-async def test_a_restore_that_precedes_its_records_does_not_wait_for_all_others(world, monkeypatch):
+async def test_restore_during_index_loading_waits_only_for_its_own_index_entries(world, monkeypatch):
     await world.keep(3)
     gates = [threading.Event(), threading.Event()]
     tried = asyncio.Event()

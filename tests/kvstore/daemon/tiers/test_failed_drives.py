@@ -69,7 +69,7 @@ def wait_for_drives(worker, count):
 
 
 @pytest.mark.parametrize("number", [0, 2])
-def test_a_failed_drive_costs_only_its_blocks_until_it_is_repaired(worker, broken, caplog, number):
+def test_failed_drive_makes_only_its_own_blocks_miss_until_it_is_repaired(worker, broken, caplog, number):
     broken.add(f"drive{number}")
     assert read(worker, PREFIXES[number]) == 0
     wait_for_drives(worker, 2)
@@ -152,7 +152,7 @@ def test_a_wrong_path_or_the_loss_of_every_drive_is_refused_at_start(tmp_path, b
             lock_working_folders([tmp_path / path for path in paths])
 
 
-def test_a_drive_that_hangs_costs_only_its_blocks_until_its_io_ends(worker, monkeypatch):
+def test_hung_drive_makes_only_its_own_blocks_miss_until_it_responds(worker, monkeypatch):
     resume = threading.Event()
     preadv = os.preadv
     wait = futures.wait

@@ -15,7 +15,7 @@ from tests.kvstore.daemon.tiers.test_objects import LAYOUT, W, copying
 
 
 @pytest.mark.parametrize(("object_bytes", "expected"), [(1 << 20, 64), (16 << 20, 16), (1 << 30, 4)])
-def test_window_grows_to_its_memory_limit_and_backs_off(object_bytes, expected):
+def test_upload_concurrency_grows_to_its_memory_limit_and_shrinks_after_slow_or_failed_uploads(object_bytes, expected):
     uploads = window.UploadWindow(object_bytes)
     for _ in range(100):
         uploads.record_success(0.1)
@@ -62,7 +62,7 @@ async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch)
     assert len(set(names)) == len(names) == 100 + 64
 
 
-def test_benchmark_reports_both_sizes_and_removes_its_objects(tmp_path, capsys, monkeypatch):
+def test_object_benchmark_reports_two_kv_sizes_per_token_and_removes_its_objects(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(bucket, "_METADATA_SECONDS", 60.0)
     monkeypatch.setattr(objects, "_READ_SECONDS", 60.0)
     assert command.run(BenchObjectsConfig(object_url=tmp_path.as_uri(), total=16 << 20, rounds=1, json=True)) == 0

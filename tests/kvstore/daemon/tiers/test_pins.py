@@ -48,7 +48,7 @@ def flush_memory(worker, num_blocks=32):
     worker.call(api.RELEASE, "big/prefill")
 
 
-def test_pins_and_their_tails_return_after_a_restart(worker, attach, tmp_path):
+def test_pins_of_prefixes_and_their_sliding_window_blocks_survive_a_restart(worker, attach, tmp_path):
     store(worker, KEYS)
     store(worker, TAIL, after=KEYS[-1])
     store(worker, OTHER)
@@ -116,7 +116,7 @@ def test_retention_protects_blocks_in_memory(start_sidecar, attach, how):
     assert [worker.count_in_memory(keys) for keys in (KEYS, OTHER, TAIL)] == [6, 0, 0]
 
 
-def test_overlapping_window_blocks_are_pinned_with_their_own_prefixes(worker):
+def test_unpinning_a_prefix_keeps_the_sliding_window_blocks_that_another_pinned_prefix_shares(worker):
     store(worker, KEYS)
     worker.store(TAIL[:3], after=KEYS[4])
     worker.store(TAIL[1:], after=KEYS[5])
@@ -140,7 +140,7 @@ def test_recurrent_state_on_disk_is_not_listed_as_a_prefix_or_a_branch(worker, a
     assert not any(worker.probe(KEYS + TAIL))
 
 
-def test_corrupt_lines_cost_only_their_own_pins(worker, attach, tmp_path, caplog):
+def test_corrupt_lines_in_the_pin_file_lose_only_their_own_pins(worker, attach, tmp_path, caplog):
     for keys in (KEYS, OTHER):
         store(worker, keys)
         pin(worker, keys, Pin.HARD)

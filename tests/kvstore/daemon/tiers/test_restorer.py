@@ -187,7 +187,7 @@ async def test_request_that_is_released_during_a_restore_fails_at_once_and_holds
     assert all_free(node)
 
 
-async def test_skip_peer_fetch_reads_only_the_disk_and_does_not_bind_a_waiting_request(node: CachePool) -> None:
+async def test_request_that_skips_peer_fetch_does_not_stop_a_concurrent_request_from_fetching(node: CachePool) -> None:
     disk = shelf(node, 0, is_open=False)
     peers = shelf(node, 2)
     restorer = Restorer(node, [disk, peers], disk)

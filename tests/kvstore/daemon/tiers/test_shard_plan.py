@@ -34,7 +34,7 @@ def take_heads(layout, pool, heads):
     [{"order": order} for order in (NHD, HND, FUSED, CROSS_LAYER)]
     + [{"order": FUSED, "layer_dims": (6, 2, 4), "layer_order": (2, 0, 1)}],
 )
-def test_joined_slots_restore_the_whole_pool(changes):
+def test_disk_blocks_of_two_tp_ranks_are_merged_into_the_original_full_blocks(changes):
     layout = replace(WHOLE.layout, **changes)
     pool = np.random.default_rng(0).integers(1, 256, layout.pool_bytes, np.uint8)
     joined = SlotBuffer(layout, layout.block_bytes, 2)
@@ -48,7 +48,7 @@ def test_joined_slots_restore_the_whole_pool(changes):
     assert np.array_equal(restored, pool)
 
 
-def test_second_host_joins_only_its_own_heads():
+def test_second_host_of_an_engine_merges_only_the_shards_of_its_own_kv_heads():
     host = make_shard(WHOLE.layout, 1)
     shards = [make_shard(WHOLE.layout, rank, heads=1, tp_size=4) for rank in range(4)]
     assert group_replicas(host, shards) == [[shards[2]], [shards[3]]]
@@ -59,13 +59,13 @@ def test_second_host_joins_only_its_own_heads():
     assert (joined.reshape(-1, 2, 6) == [[2], [3]]).all()
 
 
-def test_pools_own_format_needs_no_conversion():
+def test_disk_blocks_in_the_pools_own_layout_need_no_shard_merging():
     assert group_replicas(WHOLE, [replace(WHOLE, layout=replace(WHOLE.layout, blocks=7))]) == []
 
 
 @pytest.mark.parametrize(
     "changes", [{"tp_rank": 0, "heads": 4, "tp_size": 1, "order": HND}, {"block_tokens": 10}, {"head_dim": 3}, {"tp_rank": 0}]
 )
-def test_shards_must_add_up_to_whole_blocks(changes):
+def test_shards_that_do_not_add_up_to_whole_blocks_are_a_layout_mismatch(changes):
     with pytest.raises(LayoutMismatchError):
         group_replicas(WHOLE, [make_shard(WHOLE.layout, 0), make_shard(WHOLE.layout, 1, **changes)])

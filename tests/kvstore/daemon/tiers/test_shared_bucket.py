@@ -122,7 +122,9 @@ async def test_one_node_finds_the_blocks_that_another_has_computed(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS)
-async def test_released_sidecar_shares_full_runs_and_leaves_short_ones_alone(tmp_path: Path, commit: str) -> None:
+async def test_sidecar_of_an_earlier_release_shares_full_size_objects_and_ignores_shorter_ones(
+    tmp_path: Path, commit: str
+) -> None:
     url = f"file://{tmp_path}/objects"
     of_sglang = replace(FINGERPRINT, dtype="float32, HiCache page_first")
     within = released.check_out(tmp_path / "released", commit)
