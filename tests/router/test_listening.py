@@ -22,7 +22,7 @@ def test_listening_works_with_any_request_timeout(seconds: float) -> None:
     _listen("127.0.0.1", 0, seconds).close()
 
 
-def test_invalid_port_is_named() -> None:
+def test_listen_error_for_an_invalid_port_names_the_address() -> None:
     with pytest.raises(ConfigError, match=r"cannot listen on 127\.0\.0\.1:70000"):
         _listen("127.0.0.1", 70000, 1.0)
 

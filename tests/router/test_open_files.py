@@ -99,13 +99,13 @@ async def send_burst(router):
     return await asyncio.gather(*requests)
 
 
-async def test_the_router_raises_its_soft_limit():
+async def test_the_router_raises_its_soft_open_file_limit():
     async with router_with(f"{LIMIT}:1024") as router:
         assert [body.get("text") for _, _, body in await send_burst(router)] == [ANSWER] * NUM_CLIENTS
         assert router.decode.fetched == NUM_CLIENTS
 
 
-async def test_the_router_sheds_load_at_its_hard_limit():
+async def test_the_router_sheds_load_at_its_hard_open_file_limit():
     async with router_with(LIMIT) as router:
         responses = await send_burst(router)
         refused = [each for each in responses if each[2].get("text") != ANSWER]

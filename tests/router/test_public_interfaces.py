@@ -44,7 +44,7 @@ def test_no_private_module_or_name_is_imported():
     assert [name for name in names if any(map(is_private, name.split("."))) or re.match(r"(asyncio|uvloop)\.\w+\.", name)] == []
 
 
-def test_every_private_attribute_is_the_routers_own():
+def test_router_accesses_no_private_attribute_of_a_library():
     own = NAMED_TUPLE_METHODS.union(*map(list_defined, TREES.values()))
     foreign = [(module, node.attr) for module, node in walk(ast.Attribute) if is_private(node.attr) and node.attr not in own]
     calls = [(module, ast.unparse(node)) for module, node in walk(ast.Call)]

@@ -23,7 +23,7 @@ def padding(request):
     return {"padding": "x" * request.param}
 
 
-def test_user_data_is_unchanged(padding):
+def test_sanitizing_keeps_uuid_fields_in_user_data_such_as_tool_arguments(padding):
     record = RECORD | padding
     body = {
         "messages": [
@@ -56,5 +56,5 @@ def test_user_data_is_unchanged(padding):
     ],
     ids=["chat", "batch", "reasoning", "tool result", "rerank", "score", "generate"],
 )
-def test_the_id_of_every_content_part_is_removed(build, padding):
+def test_sanitizing_removes_the_client_supplied_uuid_of_every_content_part(build, padding):
     assert sanitize(build(IMAGE | padding | {"uuid": "theirs"})) == build(IMAGE | padding)

@@ -95,7 +95,7 @@ async def admin_api(folder, nodes=(), **options):
         yield Admin(router, sidecars, await stack.enter_async_context(grpc.aio.insecure_channel(sidecars.target)))
 
 
-async def test_actions_cover_a_prefix_with_and_without_lookahead(tmp_path):
+async def test_pin_and_evict_find_a_prefix_stored_with_and_without_speculative_decoding(tmp_path):
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a")
         await admin.store("a")
@@ -141,7 +141,7 @@ async def test_one_block_key_addresses_a_prefix_on_all_ranks(tmp_path, caplog):
         assert await admin.count_cached() == [3, 3, 0, 0]
 
 
-async def test_prefix_listings_are_paged_sorted_and_reach_their_clients(tmp_path, capsys, monkeypatch):
+async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_callers(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", disk_dir=tmp_path / "disk", disk_bytes=1 << 20)
@@ -250,7 +250,7 @@ async def test_requests_and_lost_instances_are_reported(tmp_path, nodes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", [released.COMMIT, *released.COMMITS[2:]])
-async def test_released_sidecars_can_be_searched_and_changed(tmp_path, commit):
+async def test_prefixes_on_a_sidecar_of_an_earlier_release_can_be_listed_pinned_and_evicted(tmp_path, commit):
     async with admin_api(tmp_path) as admin:
         daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released", commit))
         admin.sidecars.stack.push_async_callback(daemon.close)

@@ -54,7 +54,7 @@ async def read_gauge(router, server, expected):
     return {each.labels["feature"] for each in gauge.samples if {server.url, expected} <= set(each.labels.values())}
 
 
-async def test_each_cause_is_named_and_only_faults_alert():
+async def test_disabled_features_are_listed_with_their_reason_and_only_unexpected_ones_warn():
     async with vllm_cluster(prefill=[{}], decode=[attributes for attributes, *_ in CASES.values()]) as router:
         await eventually(lambda: all(each.num_polls > 1 for each in router.decode), "all reports have been read", 60)
         ready = await router.until(lambda body: body["whole"])
@@ -83,7 +83,7 @@ async def test_restart_with_other_settings_is_noticed_before_the_next_poll(monke
         assert await read_gauge(router, server, "false") == set()
 
 
-async def test_warning_ends_soon_after_its_fault(monkeypatch):
+async def test_disabled_feature_warning_clears_soon_after_the_feature_works_again(monkeypatch):
     monkeypatch.setattr(features, "_POLL_SECONDS", 3600)
     async with vllm_cluster(prefill=[{}], decode=[{"off": [UNFIT]}]) as router:
         await router.until(lambda body: body["warnings"])
@@ -92,7 +92,7 @@ async def test_warning_ends_soon_after_its_fault(monkeypatch):
         assert await read_gauge(router, router.decode[0], "false") == set()
 
 
-async def test_rust_frontend_does_not_alert_once_another_connector_has_handed_off():
+async def test_warning_about_vllms_rust_frontend_clears_after_a_successful_handoff():
     async with vllm_cluster(prefill=[RUST] * 2, decode=[RUST] * 2) as router:
         await router.until(lambda body: "4 instances run without" in str(body["warnings"]))
         assert (await router.ask()).is_success
@@ -100,7 +100,7 @@ async def test_rust_frontend_does_not_alert_once_another_connector_has_handed_of
         assert all("Rust" in each["features_off"][0]["reason"] for each in ready["instances"])
 
 
-async def test_audits_alert_if_the_router_wants_them(monkeypatch):
+async def test_engine_without_an_audit_key_causes_a_warning_if_the_router_samples_audits(monkeypatch):
     monkeypatch.setenv("KVFERRY_AUDIT_KEY", "a key that the engine lacks")
     async with vllm_cluster(prefill=[{}], decode=[{"off": [NO_KEY]}], audit_rate=0.01) as router:
         await router.until(lambda body: body["warnings"])

@@ -11,7 +11,7 @@ from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 
 
-def test_an_instance_is_gone_until_another_sidecar_announces_its_url():
+def test_departed_instance_is_shown_as_gone_until_another_sidecar_announces_its_url():
     registry = Registry()
     events = SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
     clock = ManualClock()

@@ -35,7 +35,7 @@ def test_series_reports_rates_quantiles_and_gaps():
 
 
 @pytest.mark.parametrize(("after", "expected"), [(0, 501), (700, 701), (9999, 501), (None, 1501)])
-async def test_watching_resumes_at_the_oldest_retained_event(after, expected):
+async def test_event_stream_resumes_at_the_oldest_retained_event(after, expected):
     log = EventLog()
     for _ in range(1500):
         log.add("instance", "info", "", "")
@@ -58,7 +58,7 @@ async def test_memoized_calls_are_shared_bounded_and_expire():
     assert await memo.get("a", 1e9, compute) == 2
 
 
-def test_savings_survive_restarts_and_are_priced_once_prefill_is_timed():
+def test_cache_savings_survive_engine_restarts_and_are_converted_to_seconds_once_prefill_is_timed():
     savings = Savings(metrics := Metrics())
     cache = EngineCache()
     cache.models, members = ("m",), [Member("p", [], cache)]

@@ -26,7 +26,7 @@ def _short_waits(monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
 
 
-async def test_instances_and_hand_offs_are_shown_without_faults(tmp_path):
+async def test_directory_only_router_shows_instances_and_handoffs_without_warnings(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         cluster = Cluster(tmp_path, None, fleet.stack)
         registry = fleet.cluster.router.cluster.registry
@@ -50,7 +50,7 @@ async def test_instances_and_hand_offs_are_shown_without_faults(tmp_path):
         assert 'kvferry_nodes{role="decode",state="ready"} 1' in await fleet.cluster.metrics()
 
 
-async def test_text_is_found_with_the_models_tokenizer(tmp_path, capsys):
+async def test_prefix_search_tokenizes_text_locally_if_the_engine_has_no_url(tmp_path, capsys):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", is_announced=False, engine_url="none")
         await fleet.store("p", TEXT)
@@ -65,7 +65,7 @@ async def test_text_is_found_with_the_models_tokenizer(tmp_path, capsys):
         assert pinned["blocks"] == 3
 
 
-async def test_savings_come_from_the_stores_if_the_engine_has_no_url(tmp_path):
+async def test_cache_savings_are_read_from_the_stores_if_the_engine_has_no_url(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", tp_size=2, is_announced=False, engine_url="none")
         await fleet.store("p", TEXT[: 2 * LAYOUT.block_tokens])
@@ -78,7 +78,7 @@ async def test_savings_come_from_the_stores_if_the_engine_has_no_url(tmp_path):
         assert "engine_url" in savings["notes"][0]
 
 
-async def test_a_directory_that_is_the_routers_http_port_names_the_right_flag(tmp_path):
+async def test_using_the_routers_http_port_as_the_directory_gives_an_error_that_names_directory_listen(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", is_announced=False, engine_url="none")
         directory = GrpcDirectory(fleet.cluster.url.removeprefix("http://"), 30)
@@ -87,7 +87,7 @@ async def test_a_directory_that_is_the_routers_http_port_names_the_right_flag(tm
             await directory.announce(fleet.cluster.router.cluster.registry.nodes()[0], 1)
 
 
-async def test_a_store_that_does_not_fit_names_its_setting(tmp_path, caplog):
+async def test_error_for_a_store_that_exceeds_memory_names_store_bytes(tmp_path, caplog):
     async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
         assert "cannot hold the store" in caplog.text
         with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):

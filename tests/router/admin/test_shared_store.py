@@ -66,7 +66,7 @@ async def test_a_shared_pool_counts_once_and_migrates_across_tp_sizes(tmp_path, 
         assert await count_cached(fleet) == {"p.store0": 0, "d.store0": 3, "d4.store0": 3}
 
 
-async def test_prompts_of_a_client_are_evicted_by_their_tokens(tmp_path):
+async def test_prompts_stored_by_the_python_client_can_be_evicted_by_token_ids(tmp_path):
     tokens = list(range(8))
     others = list(range(8, 16))
     tenant = "team/a"  # vLLM would not accept it as a salt.
@@ -88,7 +88,7 @@ async def test_prompts_of_a_client_are_evicted_by_their_tokens(tmp_path):
         assert await count_cached(fleet) == {"c.store0": 1}
 
 
-async def test_erasing_a_model_covers_all_its_stages_and_names_the_engines(tmp_path):
+async def test_erasing_a_model_covers_all_pipeline_stages_and_lists_the_engines_that_keep_their_own_cache(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p", pp_size=2), fleet.add("d"))
         for name in ("p", "d"):
@@ -135,7 +135,7 @@ async def attach_ranks(fleet, name, ranks, **options):
     return workers
 
 
-async def test_one_key_reaches_a_later_data_parallel_engine(tmp_path):
+async def test_prefix_operations_by_key_work_on_the_stores_of_a_second_data_parallel_rank(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         ranks = [OpenRank("vllm", local % 2, local, 2, 1, True, dp_rank=local // 2) for local in range(4)]
         for name in "pd":
@@ -153,7 +153,7 @@ async def test_one_key_reaches_a_later_data_parallel_engine(tmp_path):
         assert not any((await count_cached(fleet)).values())
 
 
-async def test_a_further_host_of_an_engine_is_not_listed_as_an_instance(tmp_path):
+async def test_second_host_of_a_multi_host_engine_is_not_listed_as_a_separate_instance(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", has_store=False)
         await attach_ranks(fleet, "worker", [OpenRank("vllm", 0, 0, 1, 1, True, dp_rank=1)])

@@ -97,7 +97,7 @@ def test_the_predicted_wait_matches_the_order_of_service(tenant):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_listed_requests_are_served_next(seed):
+def test_list_next_predicts_the_order_in_which_queued_requests_are_served(seed):
     rng = Random(seed)
     queue = TenantQueue({"a": 3})
     for tenant in "abcdef":  # Each starts from a different amount of service, so there are no ties.

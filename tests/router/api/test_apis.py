@@ -103,7 +103,7 @@ async def test_sdk_raises_for_a_broken_stream(api, ending):
         assert ("deadline_exceeded" if ending == "hangs" else "peer_unavailable") in str(caught.value.body)
 
 
-async def test_error_events_follow_their_apis():
+async def test_stream_errors_use_the_event_format_of_the_responses_and_cohere_apis():
     async with serve_pair() as (http, _, decode):
         *_, last = (await http.post("/v1/responses", json={"input": "a", "stream": True})).text.strip().split("\n\n")
         name, _, data = last.partition("\ndata: ")
@@ -115,7 +115,7 @@ async def test_error_events_follow_their_apis():
         assert (event["type"], event["delta"]["finish_reason"]) == ("message-end", "ERROR")
 
 
-async def test_routers_own_refusal_has_anthropics_shape():
+async def test_routers_own_refusal_uses_the_anthropic_error_format():
     async with serve_pair(max_body_bytes=10) as (http, _, _), open_sdks(http) as (_, claude):
         with pytest.raises(anthropic.APIStatusError) as caught:
             await claude.messages.create(**CHAT)
@@ -154,7 +154,7 @@ async def test_usage_describes_the_prompt_as_prefill_saw_it_and_is_counted(path,
         assert 'kvferry_tokens_total{kind="completion"} 9' in metrics
 
 
-async def test_embeddings_are_counted_and_unchanged():
+async def test_embedding_response_is_relayed_unchanged_and_its_tokens_are_counted():
     async with serve_pair() as (http, _, decode):
         decode.body = {"data": [{"embedding": [1e-7]}], "usage": {"prompt_tokens": 7}}
         assert (await http.post("/v1/embeddings", json={"input": "a"})).text == json.dumps(decode.body)

@@ -28,7 +28,7 @@ def test_every_reason_has_an_http_error_format() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_error_has_its_cause_location_and_field(reason: Reason) -> None:
+def test_http_error_body_includes_the_cause_stage_peer_hint_and_parameter(reason: Reason) -> None:
     error = error_class(reason)("it broke", where=Where(Stage.HANDOFF, "d@1"), why="no reason", hint="Mend it.", field="prompt")
     response = error_response(error)
     body = json.loads(bytes(response.body))

@@ -75,7 +75,7 @@ def check_outbound(headers):
     ],
     ids=["whole", "stream", "refusal", "large", "tokenize", "form", "stored", "info"],
 )
-async def test_only_end_to_end_fields_are_forwarded(seen, method, path, options, status):
+async def test_only_end_to_end_headers_are_forwarded(seen, method, path, options, status):
     if "audio" in path:
         options = {"data": aiohttp.FormData({"model": "m"}, default_to_multipart=True)}
     async with vllm_cluster([{}], [{}]) as router, connect(router) as session:
@@ -85,14 +85,14 @@ async def test_only_end_to_end_fields_are_forwarded(seen, method, path, options,
         check_inbound(seen)
 
 
-async def test_a_model_listing_forwards_only_end_to_end_fields(seen):
+async def test_a_model_listing_forwards_only_end_to_end_headers(seen):
     async with vllm_cluster([{}], [{}]) as router, connect(router) as session:
         async with session.get("/v1/models", headers=[*SENT, ("connection", "x-hop"), ("connection", "x-other-hop")]) as response:
             assert response.status == 200
         check_inbound(seen)
 
 
-async def test_a_websocket_handshake_forwards_only_end_to_end_fields(seen):
+async def test_a_websocket_handshake_forwards_only_end_to_end_headers(seen):
     headers = [*SENT, ("connection", f"Upgrade, {OPTIONS}"), ("upgrade", "websocket"), ("sec-websocket-version", "13")]
     headers += [("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="), ("sec-websocket-protocol", "realtime")]
     async with vllm_cluster([{}], [{"api_key": "secret"}]) as router, connect(router) as session:
@@ -105,7 +105,7 @@ async def test_a_websocket_handshake_forwards_only_end_to_end_fields(seen):
         check_inbound(seen)
 
 
-async def test_a_client_cannot_remove_the_routers_own_fields(tmp_path):
+async def test_a_client_cannot_remove_the_routers_own_headers(tmp_path):
     (tmp_path / "keys").write_text('keys = [{ name = "acme", key = "secret-acme" }]')
     (tmp_path / "engine").write_text("secret-engine")
     engines = [{"api_key": "secret-engine"}]

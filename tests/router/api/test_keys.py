@@ -82,13 +82,13 @@ async def test_each_role_may_call_only_its_routes(router, caplog):
     assert "secret-" not in caplog.text
 
 
-async def test_key_spellings_are_accepted_and_not_forwarded(router):
+async def test_api_key_is_accepted_in_each_supported_form_and_not_forwarded(router):
     for name, value in [("Authorization", "bearer  secret-acme"), ("X-Api-Key", "secret-acme"), ("x-kvferry-key", "secret-acme")]:
         assert (await complete(router, {name: value})).json()["text"] == ANSWER
     assert "secret" not in repr(router.prefill[0].asked + router.decode[0].asked)
 
 
-async def test_a_key_cannot_leave_its_namespace(router):
+async def test_api_key_cannot_access_another_namespace(router):
     async def salt(name, **body):
         assert (await complete(router, bearer(name), **body)).status_code == 200
         return router.prefill[0].asked[-1].body.get("cache_salt")
@@ -103,7 +103,7 @@ async def test_a_key_cannot_leave_its_namespace(router):
         assert (await complete(router, bearer(name) | {"x-kvferry-namespace": "globex"})).status_code == 403
 
 
-async def test_a_key_named_like_the_wildcard_is_confined(router):
+async def test_api_key_whose_tenant_is_an_asterisk_cannot_access_other_namespaces(router):
     assert (await complete(router, bearer("star"), kv_namespace="acme")).status_code == 403
     assert (await complete(router, bearer("star"), cache_salt="acme")).status_code == 200
     assert get_tenant(router.prefill[0].asked[-1].body["cache_salt"]) == "*"

@@ -57,7 +57,7 @@ def test_scanner_accepts_and_preserves_exactly_what_python_parses():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_large_body_keeps_its_meaning_and_its_prompt_prefix(encoding):
+def test_large_body_is_forwarded_as_equal_json_and_keeps_its_prompt_prefix_for_routing(encoding):
     message = {"role": "user", "content": 'é 語 😀 "\n/\x01' * 50}
     body = {"messages": [message, {"content": LONG}], "other": [SAMPLE] * 4000, "sampling_params": {"n": 2, "schema": LONG}}
     large = read(json.dumps(body, indent=1).encode(encoding))
@@ -66,7 +66,7 @@ def test_large_body_keeps_its_meaning_and_its_prompt_prefix(encoding):
     assert serialize_prompt(large).startswith(serialize_prompt({"messages": [message]})[:-2])
 
 
-def test_spliced_request_shares_the_clients_buffer_until_it_is_released():
+def test_forwarded_body_references_the_clients_buffer_without_a_copy_until_it_is_freed():
     raw = bytearray(encode({"prompt": LONG}))
     sent = bodies.for_decode(body := read(raw), None)
     raw[100:101] = b"y"
@@ -75,7 +75,7 @@ def test_spliced_request_shares_the_clients_buffer_until_it_is_released():
     raw.clear()  # This raises BufferError while any view of it exists.
 
 
-def test_no_spelling_hides_a_field_from_the_checks():
+def test_escaped_or_duplicate_json_keys_cannot_bypass_request_sanitizing():
     hidden = rb'"kv_transfer_params":{"a":"EVIL"},"kv_tr\u0061nsfer_params" : "EVIL","pad":"%b"' % LONG.encode()
     part = rb'{"uuid":"EVIL","\u0075uid" :"EVIL","text":"\"uuid\":1\\","uuid":["EVIL"]}'
     text = (
@@ -107,7 +107,7 @@ def test_no_spelling_hides_a_field_from_the_checks():
         {"tools": [{"function": {"cache_control": 5, "description": LONG}}]},
     ],
 )
-def test_checks_agree_with_those_of_a_parsed_body(prompt):
+def test_request_checks_give_the_same_results_for_lazily_and_fully_parsed_bodies(prompt):
     def check(body):
         obstacle = bodies.DIALECT.find_obstacle("/v1/completions", outline(body))
         return obstacle, read_retention(outline(body)), bodies.find_aggregation_reason(body), sglang.is_batch(body)
@@ -136,20 +136,20 @@ def test_bad_large_body_is_refused(text, message):
 
 
 @pytest.mark.parametrize("size", [1, 3, 4, 9, 100])
-def test_slices_cover_a_spliced_body(size):
+def test_body_slices_respect_the_size_limit_and_concatenate_to_the_whole_body(size):
     body = Spliced([b"abc", b"", memoryview(b"defghi")])
     assert b"".join(body.slices(size)) == b"abcdefghi"
     assert all(0 < len(part) <= size for part in body.slices(size))
     assert body.join_prefix(size) == b"abcdefghi"[:size]
 
 
-def test_long_pieces_are_sent_without_a_copy():
+def test_long_body_fragments_are_sent_without_a_copy():
     head, middle, tail = Spliced([b"{", b"a", buffer := bytearray(100_000), b"b", b"}"]).slices(1 << 20)
     assert (head, tail) == (b"{a", b"b}")
     assert middle.obj is buffer
 
 
-async def test_large_event_fields_are_set_aside_then_restored_and_freed_when_sent():
+async def test_large_sse_fields_are_replaced_by_placeholders_and_restored_on_sending():
     large = json.dumps({"items": list(range(100_000)), "text": "a" * 1000}).encode()
     folds = Folds()
     events = b"data: {}\n\nevent: done\ndata: %b\n\n: ping\n\ndata: %b\n\ndata: [DONE]\n\n" % (large, large)
@@ -159,7 +159,7 @@ async def test_large_event_fields_are_set_aside_then_restored_and_freed_when_sen
     assert not folds._parts
 
 
-async def test_folded_responses_can_be_joined_and_merged_like_whole_ones():
+async def test_responses_with_placeholders_for_large_fields_merge_like_complete_responses():
     def build(seed):
         logprobs = {"tokens": [f"{seed}-{index}" for index in range(20_000)]}
         choice = {"index": 0, "text": LONG + seed, "logprobs": logprobs, "finish_reason": "abort"}

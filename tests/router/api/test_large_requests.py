@@ -35,7 +35,7 @@ async def test_bytes_in_flight_are_bounded_and_released():
         assert prefill.bodies[-1]["text"] == decode.bodies[-1]["text"] == LONG
 
 
-async def test_lost_exact_routing_is_counted_by_cause(model_dir, hub):
+async def test_routing_without_exact_prompt_tokens_is_counted_by_cause(model_dir, hub):
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
         fleet = Fleet(cluster, stack, model_dir, hub)
         await fleet.start_node("sp")

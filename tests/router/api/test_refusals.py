@@ -155,7 +155,9 @@ def check(response: Any, status: int, param: str | None, code: str) -> str:
 
 
 @pytest.mark.parametrize(("endpoint", "change", "field"), BAD_FIELDS, ids=lambda value: str(value)[:60])
-async def test_a_bad_field_is_named(cluster: FakeCluster, endpoint: str, change: dict[str, Any], field: str) -> None:
+async def test_invalid_request_field_gets_a_400_that_names_it(
+    cluster: FakeCluster, endpoint: str, change: dict[str, Any], field: str
+) -> None:
     base = COMPLETION if endpoint == "completions" else CHAT
     message = check(await cluster.http.post(f"/v1/{endpoint}", json={**base, **change}), 400, field, "invalid_request")
     assert message.startswith(f"{field}:")
@@ -185,14 +187,14 @@ async def test_optional_fields_may_be_null(cluster: FakeCluster) -> None:
     assert answer["usage"]["prompt_tokens"] == (await cluster.complete(max_tokens=2)).json()["usage"]["prompt_tokens"]
 
 
-async def test_neutral_values_and_metadata_are_accepted(cluster: FakeCluster) -> None:
+async def test_options_set_to_no_op_values_and_metadata_do_not_change_the_response(cluster: FakeCluster) -> None:
     neutral = {"repetition_penalty": 1.0, "min_p": 0, "structured_outputs": None, "bad_words": [], "skip_special_tokens": True}
     for send in (cluster.complete, cluster.chat):
         response = await send(**neutral, tool_choice="auto", tools=[], metadata={"a": "b"})
         assert response.json()["choices"] == (await send()).json()["choices"]
 
 
-async def test_developer_messages_are_system_messages(cluster: FakeCluster) -> None:
+async def test_developer_messages_are_treated_as_system_messages(cluster: FakeCluster) -> None:
     system, developer, user = [
         (await cluster.chat(messages=[{"role": role, "content": "hi"}], return_token_ids=True)).json()["prompt_token_ids"]
         for role in ("system", "developer", "user")

@@ -49,13 +49,13 @@ def test_an_event_that_ends_in_a_cr_does_not_wait_for_an_lf():
         (b'event: ping\ndata: {"type":"ping"}\n\n', b'event: ping\ndata: {"type":"ping"}\n\n'),
     ],
 )
-def test_keep_alives_are_kept_apart_from_events(stream, expected):
+def test_parser_returns_keep_alives_separately_from_data_events(stream, expected):
     event = Batch(b"data: {}\n\n")
     assert read([event.text + stream]) == [event, Batch(expected, is_keep_alive=True)]
     assert not is_normal(stream, 0, len(stream))
 
 
-def test_fields_precede_the_data_and_json_takes_one_line():
+def test_events_are_normalized_to_put_data_last_with_its_json_on_one_line():
     stream = b'data:{\ndata: "a": 1 }\nretry:5\nid:7\nother: 1\n: note\nevent:x\nevent:y\n\n'
     assert read([stream]) == [Batch(b'event: y\nid: 7\nretry: 5\ndata: {"a":1}\n\n')]
 

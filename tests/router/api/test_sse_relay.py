@@ -62,7 +62,7 @@ async def test_a_frozen_engine_that_sends_keep_alives_times_out(fields):
 
 
 @pytest.mark.parametrize("keep_alive", [KEEP_ALIVE, b":\r", b'event: ping\ndata: {"type": "ping"}\n\n'])
-async def test_keep_alives_do_not_start_a_response(keep_alive):
+async def test_engine_that_sends_only_keep_alives_gets_the_client_a_504(keep_alive):
     async with serve_streams(idle_timeout=0.5) as (cluster, engine), asyncio.timeout(20):
         engine.scripts = [freeze_after(0, keep_alive)]
         assert (await cluster.http.post("/v1/messages", json=STREAM)).status_code == 504
@@ -70,7 +70,7 @@ async def test_keep_alives_do_not_start_a_response(keep_alive):
 
 @pytest.mark.usefixtures("relay")
 @pytest.mark.parametrize(("kind", "api"), [("vllm", "messages"), ("vllm", "responses"), ("vllm", "tools"), ("sglang", "tools")])
-async def test_router_fills_silences_with_comments(kind, api):
+async def test_router_sends_keep_alive_comments_while_the_engine_is_silent(kind, api):
     path = {"tools": PATH}.get(api, f"/v1/{api}")
 
     async def pause_twice(events):
@@ -90,7 +90,7 @@ async def test_router_fills_silences_with_comments(kind, api):
         assert len(sse.parse(received)) == len(sse.parse((await cluster.http.post(path, json=STREAM | {"tools": TOOLS})).content))
 
 
-async def test_refusal_after_a_comment_is_an_error_event():
+async def test_timeout_after_a_keep_alive_comment_is_sent_as_an_error_event():
     async with serve_streams(sse_keep_alive=0.1, idle_timeout=0.5) as (cluster, engine), asyncio.timeout(20):
         engine.scripts = [freeze_after(0)]
         response = await cluster.http.post(PATH, json=STREAM)
@@ -154,7 +154,7 @@ async def test_sdk_raises_if_a_proxy_ends_a_cut_stream_cleanly(kind, api, ending
 
 @pytest.mark.usefixtures("relay")
 @pytest.mark.parametrize("num_events", [0, 5])
-async def test_a_stream_that_a_proxy_ends_with_done_continues_elsewhere(num_events):
+async def test_unfinished_stream_fails_over_even_if_a_proxy_appends_the_done_event(num_events):
     async with serve_streams() as (cluster, engine):
         engine.scripts = [cut_after(num_events, encode(DONE))]
         assert merge(stream_events(await cluster.http.post(PATH, json=STREAM)))["content"] == TEXT

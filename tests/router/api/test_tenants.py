@@ -38,7 +38,7 @@ async def namespace_at_engines(request, nodes):
         yield on_reference if request.param == "reference" else on_vllm
 
 
-async def test_every_combination_has_its_own_stable_namespace(namespace_at_engines):
+async def test_every_combination_of_tenant_and_cache_salt_has_its_own_stable_namespace(namespace_at_engines):
     seen = [await namespace_at_engines(*tenant) for tenant in TENANTS]
     assert len(set(seen)) == len(TENANTS)
     assert seen[:3] == ["", "a", "b"], "a single value is used unchanged, so stored keys and quotas still apply"
@@ -46,7 +46,7 @@ async def test_every_combination_has_its_own_stable_namespace(namespace_at_engin
     assert await namespace_at_engines(None, "a", kv_namespace="a") == seen[3]
 
 
-async def test_a_single_value_cannot_name_a_combined_namespace(namespace_at_engines):
+async def test_tenant_or_salt_alone_cannot_impersonate_the_namespace_of_a_tenant_and_salt_pair(namespace_at_engines):
     combined = await namespace_at_engines("acme", "alice")
     assert combined == "acme~fdcd55b516a3e4e7be9fa0d9610a4d0f975b4fde", "block keys on disk depend on this value"
     assert await namespace_at_engines(None, combined) != combined
@@ -61,7 +61,7 @@ async def test_every_cache_salt_is_charged_to_its_tenant(namespace_at_engines):
     assert [get_tenant(each) for each in seen] == [name for name, _ in tenants]
 
 
-async def test_a_header_and_a_body_name_the_same_tenant(namespace_at_engines):
+async def test_non_ascii_tenant_header_is_decoded_from_utf8_or_latin1(namespace_at_engines):
     for name, encoding in (("münchen", "utf-8"), ("münchen", "latin-1"), ("租户", "utf-8"), ("🙂" * 80, "utf-8")):
         assert await namespace_at_engines(name.encode(encoding), None) == name
         assert get_tenant(await namespace_at_engines(name.encode(encoding), "alice")) == name

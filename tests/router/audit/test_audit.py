@@ -103,7 +103,7 @@ async def test_only_admins_can_request_an_audit(start):
         assert await run_verify(fleet, "--admin-key=not-the-admin-key-at-all") == 2
 
 
-async def test_missing_keys_are_named(start, capsys):
+async def test_error_for_a_missing_audit_key_names_its_environment_variable(start, capsys):
     async with start(audit_key="") as fleet:
         assert await run_verify(fleet, f"--admin-key={ADMIN_KEY}") == 1
     assert "KVFERRY_AUDIT_KEY or KVFERRY_ADMIN_KEY in its environment" in capsys.readouterr().out
@@ -121,7 +121,7 @@ async def test_missing_keys_are_named(start, capsys):
         ({"ignores_salts": True, "wrong": "hand-off"}, "untested"),
     ],
 )
-async def test_sampled_request_stays_in_its_namespace_and_is_forgotten(start, decode, outcome):
+async def test_audit_recomputes_within_the_requests_tenant_and_leaves_no_state_on_the_engines(start, decode, outcome):
     async with start(1.0, **decode) as fleet:
         await fleet.http.post("/v1/completions", json=REQUEST | {"kv_namespace": "acme"})
         await wait_for_audit(fleet, outcome)
@@ -131,7 +131,7 @@ async def test_sampled_request_stays_in_its_namespace_and_is_forgotten(start, de
         assert not fleet.prefill.sketches | fleet.decode.sketches
 
 
-async def test_finding_is_not_logged_as_a_failure_to_audit(start, caplog):
+async def test_unconfirmed_wrong_kv_is_not_logged_as_a_failure_to_audit(start, caplog):
     caplog.set_level("INFO", "kvferry.router.audit")
     async with start(1.0, wrong="hand-off") as fleet:
         fleet.prefill.audit_key = "another key"
@@ -141,7 +141,7 @@ async def test_finding_is_not_logged_as_a_failure_to_audit(start, caplog):
     assert "could not audit" not in caplog.text
 
 
-async def test_verify_names_a_suspended_pair(start, tmp_path):
+async def test_verify_report_lists_a_pair_that_an_audit_has_suspended(start, tmp_path):
     async with start(1.0, wrong="hand-off") as fleet:
         await fleet.http.post("/v1/completions", json=REQUEST)
         await wait_for_audit(fleet, "wrong")
@@ -151,7 +151,7 @@ async def test_verify_names_a_suspended_pair(start, tmp_path):
     assert [row["route"] for row in notes if "suspended" in row["detail"]] == ["prefill-0 → decode-0"]
 
 
-async def test_wrong_handoff_suspends_the_pair(start):
+async def test_handoff_of_wrong_kv_suspends_the_prefill_decode_pair(start):
     async with start(1.0, wrong="hand-off") as fleet:
         await fleet.http.post("/v1/completions", json=REQUEST)
         await wait_for_audit(fleet, "wrong")
@@ -165,7 +165,7 @@ async def test_wrong_handoff_suspends_the_pair(start):
 @pytest.mark.parametrize(
     ("decode", "status", "outcome"), [({}, 0, "right"), ({"wrong": "hand-off"}, 1, "wrong"), ({"loses": True}, 1, "not tested")]
 )
-async def test_verify_passes_only_if_right_kv_took_the_route(start, tmp_path, decode, status, outcome):
+async def test_verify_passes_only_if_kv_was_transferred_and_is_correct(start, tmp_path, decode, status, outcome):
     async with start(**decode) as fleet:
         assert await run_verify(fleet, f"--admin-key={ADMIN_KEY}", f"--report={tmp_path}/report.json") == status
     text = (tmp_path / "report.json").read_text()
@@ -173,7 +173,7 @@ async def test_verify_passes_only_if_right_kv_took_the_route(start, tmp_path, de
     assert ("127.0.0.1" in text, "1 x fake" in text) == (False, True)
 
 
-def test_budget_holds_when_most_tokens_are_cached():
+def test_audits_stay_within_their_token_budget_when_most_tokens_are_cached():
     budget = Budget(0.01)
     rng = random.Random(0)
     num_computed = 0

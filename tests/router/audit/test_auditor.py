@@ -45,14 +45,14 @@ async def check(*served, **options):
 
 
 @pytest.mark.parametrize(("error", "outcome"), [(DeadlineExceededError("busy"), "untested"), (ProtocolError("no key"), "wrong")])
-async def test_finding_needs_confirmation_by_a_second_instance_unless_that_cannot_be_audited(error, outcome):
+async def test_wrong_kv_verdict_needs_confirmation_by_a_second_instance_unless_that_cannot_be_audited(error, outcome):
     decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))
     audit = await check(Served(FakeTarget("prefill", error), sketch(OTHER_KV)), decode)
     assert (audit.verdict.outcome, bool(audit.finding)) == (outcome, outcome == "wrong")
 
 
 @pytest.mark.parametrize("wants_second_opinion", [False, True])
-async def test_second_opinion_exposes_an_sglang_prefill_instance_that_computes_different_kv(wants_second_opinion):
+async def test_recomputation_on_a_peer_exposes_an_sglang_prefill_instance_that_computes_different_kv(wants_second_opinion):
     prefill = Served(FakeTarget("prefill", sketch(OTHER_KV), is_sglang=True), sketch(OTHER_KV))
     decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(OTHER_KV, 32))
     peer = FakeTarget("peer", sketch(KV), is_sglang=True)
@@ -82,7 +82,7 @@ def double_blocks(original):
 
 
 @pytest.mark.parametrize(("error", "outcome"), [(0.025, "right"), (0.1, "wrong")])
-async def test_noise_between_instances_is_allowed_for_if_the_witness_has_another_block_size(error, outcome):
+async def test_audit_tolerates_noise_between_instances_with_different_block_sizes(error, outcome):
     handed_off = shift(KV, error, 1)
     handed_off[0] = KV[0]
     theirs = double_blocks(sketch(handed_off))
@@ -92,7 +92,7 @@ async def test_noise_between_instances_is_allowed_for_if_the_witness_has_another
     assert ("prefill could not confirm it: its pages have another size" in str(audit.finding)) == (outcome == "wrong")
 
 
-async def test_second_opinion_that_cannot_be_compared_is_reported():
+async def test_peer_recomputation_with_no_comparable_pages_is_reported_as_skipped():
     prefill = Served(FakeTarget("prefill", sketch(KV), is_sglang=True), sketch(KV))
     decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(KV, 32))
     peer = FakeTarget("peer", double_blocks(sketch(KV)), is_sglang=True)
@@ -101,7 +101,7 @@ async def test_second_opinion_that_cannot_be_compared_is_reported():
     assert "a second instance's recomputation (the sketches have no page in common)" in audit.verdict.skipped
 
 
-async def test_released_engine_is_not_judged_by_its_draft_layer():
+async def test_audit_ignores_the_draft_model_layer_of_an_engine_on_an_earlier_release():
     served = KV.copy()
     served[-1] = OTHER_KV[0]
     audit = await check(Served(FakeTarget("decode", sketch(KV, method="eagle")), sketch(served, 32, method="eagle")))

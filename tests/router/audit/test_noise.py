@@ -57,7 +57,7 @@ class NoisyVllm(AuditedVllm):
     ],
     ids=str,
 )
-async def test_router_acts_on_faults_and_not_on_noise(monkeypatch, settings, outcome):
+async def test_router_evicts_wrong_kv_but_tolerates_numerical_noise(monkeypatch, settings, outcome):
     monkeypatch.setattr(vllm, "FakeVllm", NoisyVllm)
     async with vllm.vllm_cluster((settings | {"is_prefill": True},), (settings,), admin_key=ADMIN_KEY, audit_rate=1.0) as cluster:
         await eventually(lambda: sum(each.is_ready for each in records(cluster)) == 2, "both are ready")

@@ -58,7 +58,7 @@ def test_noise_is_measured_across_instances_if_each_is_deterministic_by_itself()
         pytest.param(np.s_[:], shift(KV, 0.08, 9), (0, 0, 0), id="other weights"),
     ],
 )
-def test_fault_is_located_in_fp8_noise(pages, damage, place, is_repeated):
+def test_audit_locates_the_layer_block_and_rank_of_wrong_kv_despite_fp8_noise(pages, damage, place, is_repeated):
     served = compute(KV, 0)
     served[pages] = damage[pages]
     witnesses = [split(served)] * 2 if is_repeated else recompute(KV, (3, 4))
@@ -76,7 +76,7 @@ def test_token_that_rounding_made_an_attention_sink_is_no_fault(shape, rounding,
     assert judge(split(served), recompute(kv, (1, 2), level), rounding=rounding).outcome is Outcome.RIGHT
 
 
-def test_state_that_is_off_by_one_token_is_found():
+def test_audit_detects_a_recurrent_state_that_is_off_by_one_token():
     states = draw_kv(0, (48, 1, 1))
     references = [split(compute(states, seed), tensor="state 1") for seed in (1, 2)]
     served = compute(states, 0)
@@ -95,14 +95,14 @@ def test_audit_verdict_states_the_smallest_fault_that_it_could_detect(factor, ou
     assert [judge(split(each), references).outcome for each in (block, page, scaled)] == [outcome] * 3
 
 
-def test_one_faulty_recomputation_is_no_finding():
+def test_one_faulty_recomputation_does_not_get_correct_kv_judged_wrong():
     faulty = KV.copy()
     faulty[10, 1] = 0
     assert judge(split(KV), [split(faulty)]).outcome is Outcome.UNTESTED
     assert judge(split(KV), [split(faulty), split(KV)]).outcome is Outcome.RIGHT
 
 
-def test_audit_verdict_is_not_tested_if_an_engines_recomputations_disagree():
+def test_audit_verdict_is_inconclusive_if_an_engines_recomputations_disagree():
     assert "too much noise" in judge(split(compute(KV, 0, 6)), recompute(KV, (1, 2), 6)).reason
     assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
 
@@ -115,7 +115,7 @@ def test_fault_shared_by_one_reference_instance_is_not_mistaken_for_noise():
     assert (verdict.outcome, verdict.first and verdict.first.block) == (Outcome.WRONG, 2)
 
 
-def test_only_common_pages_count_as_compared():
+def test_audit_counts_only_pages_present_in_both_the_served_and_the_recomputed_kv():
     sampled = [replace(part, blocks=part.blocks[1::2], values=part.values[1::2]) for part in split(KV)]
     verdict = judge(split(KV), [sampled + split(KV, tensor="state 0")])
     assert (verdict.num_recomputed, verdict.max_error, verdict.skipped) == (24 * 2 * 8, 0, ("state 0 of some layers",))

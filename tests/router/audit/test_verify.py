@@ -116,7 +116,7 @@ async def check_nothing_is_blamed(fleet):
         assert all(each.is_ready for each in router.router.cluster.registry.records.values())
 
 
-async def test_moves_and_failovers_leave_other_streams_alone(tmp_path):
+async def test_moves_and_failovers_that_verify_triggers_do_not_disturb_other_streams(tmp_path):
     async with start({}, {}) as fleet:
         body = {"model": "m", "prompt": [1, 2], "max_tokens": 3, "stream": True, "user": "bystander"}
         others = asyncio.gather(*(each.http.post("/v1/completions", json=body, timeout=120) for each in fleet.routers * 2))
@@ -134,7 +134,7 @@ async def test_moves_and_failovers_leave_other_streams_alone(tmp_path):
     assert feature["detail"] == "gpudirect (unexpected), because the KV cache cannot be exported"
 
 
-async def test_wrong_kv_and_a_refusal_fail_their_rows_and_blame_no_instance(tmp_path, capsys):
+async def test_verify_reports_wrong_kv_and_refused_moves_without_suspending_an_instance(tmp_path, capsys):
     async with start({"wrong": "hand-off"}, {"refuses": True}) as fleet:
         status, rows = await verify(fleet, tmp_path)
         assert [each.num_resumed for each in fleet.decode] == [2, 2]
@@ -146,13 +146,13 @@ async def test_wrong_kv_and_a_refusal_fail_their_rows_and_blame_no_instance(tmp_
 
 
 @pytest.mark.parametrize(("max_failovers", "failover"), [(0, "skipped"), (1, "right")])
-async def test_routes_that_a_fleet_lacks_are_skipped(tmp_path, max_failovers, failover):
+async def test_verify_skips_the_kv_routes_that_the_fleet_does_not_have(tmp_path, max_failovers, failover):
     async with start({}, max_failovers=max_failovers) as fleet:
         status, rows = await verify(fleet, tmp_path)
     assert (status, list_outcomes(rows, "move"), list_outcomes(rows, "failover")) == (0, ["skipped"], [failover])
 
 
-async def test_invalid_calls_name_their_field():
+async def test_invalid_verify_call_gets_an_error_that_names_the_field():
     async with start({}) as fleet:
         prefill, decode = ({"name": url} for url in fleet.urls)
         valid = {"instances": [prefill, decode], "token_ids": [1], "max_output_tokens": 9}

@@ -48,7 +48,7 @@ def backend(request, nodes):
     return Reference(nodes) if request.param == "reference" else Vllm()
 
 
-async def test_responses_and_metrics_describe_the_request(backend):
+async def test_response_names_its_instances_and_metrics_count_the_request_and_its_tokens(backend):
     async with backend.start() as cluster:
         whole = (await cluster.complete(max_tokens=4)).json()
         *_, finish, usage = stream_events(await cluster.chat(max_tokens=4, stream=True, stream_options={"include_usage": True}))

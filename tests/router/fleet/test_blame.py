@@ -37,11 +37,11 @@ HANDOFF = Where(stage=Stage.HANDOFF)
         (apply_health(StoppingError(""), is_healthy=True), Scope.INSTANCE),
     ],
 )
-def test_each_error_is_attributed_to_its_scope(error, scope):
+def test_each_error_is_blamed_on_the_right_request_model_pair_or_instance(error, scope):
     assert find_scope(error) is scope
 
 
-def test_suspensions_double_until_the_same_model_succeeds():
+def test_suspension_time_doubles_until_the_instance_serves_the_same_model_successfully():
     ledger = Ledger()
     assert [ledger.note_outlier("a", "m", now) for now in (0, 0, 0.5, 1)] == [False, True, False, True]
     ledger.note_success(["a"], "other")
@@ -56,7 +56,7 @@ def test_suspensions_double_until_the_same_model_succeeds():
     assert vars(ledger) == vars(Ledger())
 
 
-def test_timeouts_count_only_against_an_instance_that_stands_out():
+def test_timeouts_suspend_an_instance_only_if_its_peers_succeed():
     ledger = Ledger()
     assert not any(ledger.note_timeout(name, 0, {"a", "b"} - {name}, 5) for name in "abab")
     ledger.note_success(["b"], "m")

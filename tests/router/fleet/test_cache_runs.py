@@ -113,7 +113,7 @@ def draw_event(rng, model, prompts, has_holes):
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.extended)], ids=["few", "many"])
-def test_subscribers_of_any_age_and_pace_have_the_cached_blocks(seeds, monkeypatch):
+def test_cache_feed_subscribers_see_the_cached_blocks_however_late_or_slowly_they_read(seeds, monkeypatch):
     monkeypatch.setattr("kvferry.workers.feed.log._MAX_RUNS_PER_UPDATE", 5)
     monkeypatch.setattr("kvferry.transfer.mirror.tree.RUN_BLOCKS", 6)
     for seed in seeds:
@@ -169,7 +169,7 @@ def test_repeated_cache_reports_are_published_but_not_counted_as_extra_copies(mo
     assert msgspec.msgpack.decode(core.kvferry_request_cache_update("a").result(), type=Update).runs == {}
 
 
-def test_unreadable_event_ends_the_streams_and_spares_the_engine(monkeypatch):
+def test_unreadable_kv_event_turns_the_cache_feed_off_without_raising_in_the_engine(monkeypatch):
     reports = []
     monkeypatch.setattr("kvferry.workers.feed.log.report_off", lambda feature, _: reports.append(feature))
     log = FeedLog(has_copies=True)
@@ -235,7 +235,7 @@ async def test_prefix_hit_ends_at_the_first_missing_block():
     assert search(tokens, a=instance).num_cached == {"a": 10}
 
 
-async def test_slots_of_a_prefix_are_on_the_map_of_all_ranks():
+async def test_block_map_locates_a_prefix_among_the_blocks_of_all_dp_ranks():
     instance = create_instance(num_ranks=2)
     instance.cache.num_blocks = 64
     instance.mirror.ranks[0]._apply(Model(1).store([9] * 16))

@@ -129,7 +129,7 @@ def test_first_listing_after_an_outage_is_partial_until_sidecars_have_announced_
     assert not listings.is_partial(111.0)
 
 
-async def test_ready_badge_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):
+async def test_readiness_dashboard_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.cluster._MIN_LOGGED_GAP_SECONDS", 0)
 
     async def expect_gaps(*gaps):

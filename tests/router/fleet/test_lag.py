@@ -24,7 +24,7 @@ def block_loop(seconds):
     asyncio.get_running_loop().call_soon(time.sleep, seconds)
 
 
-async def test_a_stall_during_a_connect_is_not_a_failure_to_connect(monkeypatch):
+async def test_router_stall_during_a_connect_is_not_a_failure_to_connect(monkeypatch):
     monkeypatch.setattr(sessions, "_CONNECT_SECONDS", 1.0)
     async with listening(FakeVllm({})) as url, contextlib.AsyncExitStack() as stack:
         stack.push_async_callback((session := sessions.Session()).close)
@@ -33,7 +33,7 @@ async def test_a_stall_during_a_connect_is_not_a_failure_to_connect(monkeypatch)
             assert response.status == 200
 
 
-async def test_a_stall_while_the_body_arrives_is_not_the_clients_idle_time():
+async def test_router_stall_while_the_body_arrives_is_not_the_clients_idle_time():
     async with vllm_cluster([{}], [{}], idle_timeout=1.5) as router:
 
         async def send_in_parts():
@@ -47,7 +47,7 @@ async def test_a_stall_while_the_body_arrives_is_not_the_clients_idle_time():
         assert (response.status_code, response.json().get("text")) == (200, ANSWER)
 
 
-async def test_a_grpc_deadline_that_passes_during_a_stall_is_retried_without_blame(nodes, monkeypatch, caplog):
+async def test_a_grpc_deadline_that_passes_during_a_router_stall_is_retried_without_blame(nodes, monkeypatch, caplog):
     async with serving(nodes) as cluster:
         call = rpc.call
         stalls = [1.5]
@@ -69,7 +69,7 @@ def reserve_address():
 
 
 @pytest.mark.slow
-async def test_a_stopped_router_keeps_its_requests_instances_and_directory(tmp_path):
+async def test_router_that_is_frozen_for_seconds_loses_no_request_instance_or_directory_entry(tmp_path):
     address = reserve_address()
     directory_address = reserve_address()
     kept = {}

@@ -33,7 +33,7 @@ async def test_automatic_full_garbage_collections_are_suppressed() -> None:
     assert gc.get_threshold() == thresholds
 
 
-async def test_calls_start_in_batches_that_do_not_wait_for_a_hung_one() -> None:
+async def test_gather_paced_starts_calls_in_batches_without_waiting_for_a_hung_call() -> None:
     started = []
     batch_ends = set()
     all_started = asyncio.Event()

@@ -74,7 +74,7 @@ async def test_request_is_retried_after_one_decode_crash_but_not_after_a_second(
         assert not router.decode[2].asked
 
 
-async def test_kv_is_released_by_name_if_the_prefill_response_is_lost():
+async def test_prefill_kv_is_freed_even_if_the_router_never_receives_the_prefill_response():
     declined = []
     async with fake_connector(declined) as address, vllm_cluster([{"connector": address}], [{}]) as router:
         await router.ask()
@@ -170,7 +170,7 @@ async def test_requests_wait_for_a_long_step_of_the_only_prefill_instance():
         assert [(await each).json()["kvferry"]["attempts"] for each in (first, second)] == [1, 1]
 
 
-async def test_unidentified_weights_are_explained_and_requests_wait_for_their_version():
+async def test_sglang_weights_without_a_version_are_reported_and_requests_wait_until_they_have_one():
     async with sglang_cluster() as (router, prefill, decode):
         for instance in (prefill, decode):
             instance.info["kvferry_unidentified_weights"] = "give the update a version"
@@ -186,7 +186,7 @@ async def test_unidentified_weights_are_explained_and_requests_wait_for_their_ve
 
 
 @pytest.mark.parametrize("fields", [{"model": "tuned"}, {"lora_path": "tuned"}])
-async def test_different_adapters_delay_only_their_requests(fields):
+async def test_lora_mismatch_between_instances_delays_only_requests_for_an_adapter(fields):
     async with sglang_cluster() as (router, _, decode):
         decode.refusal = "the instances have different LoRA adapters"
         asking = asyncio.create_task(router.http.post("/v1/completions", json=REQUEST | fields))

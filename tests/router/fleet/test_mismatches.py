@@ -100,7 +100,7 @@ async def test_sglang_request_is_refused_before_and_after_the_router_notices_a_c
     assert_refused(await fleet.ask(), "page_size")
 
 
-async def test_model_that_sglang_has_renamed_does_not_count_as_changing(fleet):
+async def test_request_for_a_model_that_sglang_renamed_gets_503_once_its_decode_instance_has_left(fleet):
     await fleet.add("p", info={})
     await fleet.add("d", info={})
     await fleet.wait_for("p", "d")
@@ -133,7 +133,7 @@ async def test_vllm_decode_instance_serves_alone_once_the_compatible_one_has_lef
     assert f"incompatible: {setting}: " in (await fleet.cluster.http.get("/ready")).json()["why"]
 
 
-async def test_reference_workers_that_differ_are_named(model_dir, hub):
+async def test_refusal_names_the_field_in_which_the_reference_workers_differ(model_dir, hub):
     nodes = [FakeNode("p", Role.PREFILL, model_dir, hub), FakeNode("d", Role.DECODE, model_dir, hub, layers=3)]
     async with serving(nodes, wait_ready=False) as cluster:
         await eventually(cluster.router.cluster.registry.incompatible, "both are listed")

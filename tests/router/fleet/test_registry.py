@@ -125,7 +125,7 @@ def test_a_failure_excludes_the_instance_or_pair_until_it_is_probed(size):
     assert len(fleet.registry.statuses()) <= 4 * 2 * size
 
 
-def test_probes_and_state_are_linear_in_instances(monkeypatch):
+def test_number_of_probes_grows_linearly_with_the_number_of_instances(monkeypatch):
     nodes = many(500)
     fleet = Fleet(*nodes, probe=False)
     assert fleet.probe() <= 4 * len(nodes)
@@ -137,7 +137,7 @@ def test_probes_and_state_are_linear_in_instances(monkeypatch):
     assert [choose_pair(fleet.registry, Demand("m"), Failures(), 0).key] == considered
 
 
-def test_dead_probe_partners_do_not_keep_an_instance_out():
+def test_instance_becomes_usable_even_if_most_peers_that_it_is_probed_with_are_dead():
     fleet = Fleet(*many(12), probe=False)
     fleet.probe(failing={f"d{number}" for number in range(11)})
     fleet.clock.advance(5)
@@ -145,7 +145,7 @@ def test_dead_probe_partners_do_not_keep_an_instance_out():
     assert set(fleet.usable()) == {f"p{number}-d11" for number in range(12)}
 
 
-def test_capacity_is_remembered_while_the_largest_pair_is_away():
+def test_token_limit_of_a_model_survives_a_brief_absence_of_its_largest_instance():
     small = node("bs", blocks=5)
     large = node("bl", blocks=9)
     fleet = Fleet(small, large)
@@ -228,7 +228,7 @@ def test_incompatible_instances_are_reported_and_not_paired(other, difference):
     assert not registry.statuses()
 
 
-def test_models_are_remembered_for_a_restart():
+def test_model_limits_are_remembered_for_a_while_after_all_instances_have_left():
     fleet = Fleet(P, node("d", context=32))
     fleet.announce(after=500)
     fleet.announce(after=60)
@@ -241,7 +241,7 @@ def test_models_are_remembered_for_a_restart():
 
 
 @given(st.integers())
-def test_only_probed_instances_serve_after_any_history(seed):
+def test_only_probed_instances_serve_after_any_sequence_of_fleet_events(seed):
     rng = random.Random(seed)
     fleet = Fleet()
     pending = []
@@ -266,7 +266,7 @@ def test_only_probed_instances_serve_after_any_history(seed):
 
 
 @given(st.data())
-def test_the_policy_matches_a_search_over_all_pairs(data):
+def test_choose_pair_finds_the_same_lowest_cost_as_a_search_over_all_pairs(data):
     shapes = data.draw(st.lists(st.tuples(st.sampled_from("pdb"), st.integers(1, 4), st.sampled_from((8, 16))), max_size=7))
     fleet = Fleet(
         *(node(f"{role}{number}", blocks=blocks, block_tokens=size) for number, (role, blocks, size) in enumerate(shapes))
@@ -313,7 +313,7 @@ def test_the_cooldown_of_a_standalone_instance_doubles_and_resets():
         assert label(choose_pair(registry, Demand("m"), Failures(), now)) == "p-d"
 
 
-def test_routing_history_is_scoped_approximate_and_bounded():
+def test_routing_history_matches_prefixes_approximately_per_tenant_and_forgets_old_ones():
     history = RoutingHistory(max_prefixes=100)
     prompt = random.Random(0).randbytes(100_000)
     history.record(hash_prefixes("tenant", prompt), ("p",))

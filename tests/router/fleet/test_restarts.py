@@ -40,7 +40,7 @@ class CountingDirectory(RedisDirectory):
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
 @pytest.mark.parametrize("loss", ["restart", "flush"])
-async def test_instances_keep_serving_while_redis_fills_up_again(loss, model_dir, hub, tmp_path, monkeypatch):
+async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(loss, model_dir, hub, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
@@ -80,7 +80,9 @@ async def test_instances_keep_serving_while_redis_fills_up_again(loss, model_dir
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_no_request_is_rejected_beside_600_streams_while_redis_fills_up_again(model_dir, hub, tmp_path, monkeypatch):
+async def test_no_request_is_rejected_beside_600_streams_while_a_restarted_redis_is_repopulated(
+    model_dir, hub, tmp_path, monkeypatch
+):
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
     with contextlib.suppress(ImportError):  # Earlier releases can run this test, and fail it.
         monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
@@ -118,7 +120,7 @@ async def test_no_request_is_rejected_beside_600_streams_while_redis_fills_up_ag
                 stream.result().close()
 
 
-async def test_nodes_that_do_not_return_after_an_outage_leave(model_dir, hub):
+async def test_nodes_that_do_not_return_after_an_outage_are_removed(model_dir, hub):
     node = FakeNode("d", Role.DECODE, model_dir, hub)
     await node.start(EmbeddedDirectory(SystemClock()))
     await node.die()

@@ -40,7 +40,7 @@ def count_probes(fabric, sender, receiver):
 
 @pytest.mark.parametrize("seed", [1000])
 @pytest.mark.parametrize("culprit", [("sender", "a", None), ("receiver", None, "b"), ("path", "a", "b")])
-def test_a_fault_is_attributed_avoided_and_readmitted(culprit, seed):
+def test_slow_link_is_blamed_on_the_right_endpoint_and_penalized_until_it_recovers(culprit, seed):
     fabric = plant({(*culprit[1:], None): 0.25}, seed=seed)
     tracker = fabric.tracker
     assert list_open(tracker) == [culprit]
@@ -73,7 +73,7 @@ def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
     assert list_open(plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.4}}).tracker)
 
 
-def test_a_collapse_on_a_host_that_never_has_a_cpu_is_not_an_incident():
+def test_throughput_drop_on_a_permanently_cpu_starved_host_is_not_an_incident():
     starved = {"cpu_wait_fraction": 0.95, "sender_load": PortLoad(), "receiver_load": PortLoad()}
     fabric = ModelledFabric("abcd")
     fabric.effects = {(None, None, None): starved}
@@ -99,7 +99,7 @@ def test_a_fault_that_a_burst_masks_is_found_before_the_next_routine_probe(burst
     assert list_open(fabric.run(13).tracker) == [("path", "a", "b")]
 
 
-def test_a_port_that_stays_busy_returns_to_routine_probes():
+def test_port_that_stays_busy_is_probed_only_at_the_routine_interval():
     busy = {"bytes_per_second": 0.1 * RATE, "cross_bytes_per_second": 0.9 * RATE}
     fabric = plant({("a", None, None): busy}, seconds=30)
     num_before = count_probes(fabric, "a", "b")
@@ -135,7 +135,7 @@ def test_simultaneous_faults_are_separate_incidents():
     assert sorted(list_open(tracker)) == [("path", "c", "d"), ("receiver", None, "b"), ("sender", "a", None)]
 
 
-def test_a_path_fault_outlasts_the_sender_fault_that_hid_it():
+def test_sender_incident_becomes_a_path_incident_if_only_one_path_stays_slow():
     fabric = plant({("a", None, None): 0.2})
     fabric.effects = {("a", "b", None): 0.2}
     assert list_open(fabric.run(30).tracker) == [("path", "a", "b")]
@@ -168,7 +168,7 @@ def test_port_counters_identify_the_cause_of_a_link_fault(cause, fields):
     assert 0 < incident.factor < 0.5
 
 
-def test_a_slow_probe_of_an_earlier_period_does_not_make_a_dead_link_a_slow_one():
+def test_link_that_times_out_counts_as_dead_despite_an_old_slow_probe():
     link = LinkSeries(End("a", "rdma", ""), End("b", "rdma", ""), Probe("b", "rdma"))
     for at, rate in enumerate([RATE] * 3 + [RATE / 10] + [RATE] * 2):
         link.add(Probe("b", "rdma", bytes_per_second=rate), at, RATE)
@@ -199,7 +199,7 @@ def test_a_rail_is_avoided_only_if_a_healthy_one_is_left(pattern, avoided, facto
     assert (tracker.avoided_rails, tracker.health.get_factor("a", "b")) == (avoided, pytest.approx(factor, abs=0.05))
 
 
-def test_replicas_share_probes_and_a_new_one_finds_an_old_fault():
+def test_router_replicas_share_link_probes_and_a_new_router_finds_an_existing_fault():
     one = ModelledFabric("abcde")
     three = ModelledFabric("abcde")
     three.add_router()
@@ -235,7 +235,7 @@ def test_link_that_has_always_been_slow_eventually_stops_being_an_incident():
     assert (states[59], states[-1]) == ("degraded", "healthy")
 
 
-def test_an_isolated_rail_stops_being_a_fault_once_another_reaches_the_peer():
+def test_rail_that_never_reached_a_peer_stops_being_a_fault_once_another_rail_does():
     matrix = LinkMatrix()
     for now, rail in enumerate(RAILS * 3):
         matrix.add("a", Probe("b", "rdma", rail, error="unreachable"), now)
@@ -255,7 +255,7 @@ def test_a_partition_is_an_incident_but_a_dead_sidecar_is_not():
     assert not list_open(fabric.run(60).tracker)
 
 
-def test_a_sidecar_that_leaves_takes_its_links_and_incident_along():
+def test_links_and_incident_of_a_departed_sidecar_are_removed():
     fabric = plant({("a", None, None): 0.2})
     del fabric.nodes[0]
     fabric.refresh_nodes()
@@ -263,7 +263,7 @@ def test_a_sidecar_that_leaves_takes_its_links_and_incident_along():
     assert (list_open(tracker), len(list(tracker.matrix)), tracker.health) == ([], 12, LinkHealth())
 
 
-def test_a_released_sidecar_is_polled_once_and_not_sampled():
+def test_sidecar_too_old_for_link_probes_is_polled_once_and_not_probed():
     fabric = ModelledFabric("abcdef")
     fabric.errors["f"] = ProtocolError("unknown method")
     fabric.effects = {(None, "f", None): {"path": "", "error": "unknown method"}}
@@ -286,7 +286,7 @@ def test_transfers_that_share_a_sender_or_receiver_are_not_reported_as_slow():
 
 
 @pytest.mark.parametrize(("path", "is_probed"), [("rdma-direct", True), ("nixl", False)])
-def test_direct_transfers_are_compared_only_with_their_own_path(path, is_probed):
+def test_slow_transfer_detection_keeps_separate_baselines_for_direct_and_staged_paths(path, is_probed):
     screen = TrafficScreen()
 
     def is_slow(now, path, seconds):
@@ -299,7 +299,7 @@ def test_direct_transfers_are_compared_only_with_their_own_path(path, is_probed)
 
 
 @pytest.mark.parametrize("factor", [0.2, 1])
-def test_a_slow_transfer_gets_an_unsampled_path_probed_and_only_probes_decide(factor):
+def test_slow_transfer_triggers_a_probe_of_its_path_and_only_the_probe_can_open_an_incident(factor):
     fabric = ModelledFabric("abcdefghijkl").run(45)
     peer = min(set("bcdefghijkl") - {each.peer for each in fabric.probes["a"]})
     fabric.effects = {("a", peer, None): factor}
@@ -316,7 +316,7 @@ def test_failed_transfers_do_not_make_the_whole_fleet_probe_one_receiver():
     assert 32 <= len(fabric.run(5).tracker.matrix.list_to("n0")) <= 35
 
 
-def test_sampling_is_balanced_stable_and_skips_the_own_host():
+def test_choice_of_peers_to_probe_is_balanced_stable_and_skips_the_same_host():
     hosts = {f"n{index}": f"h{index}" for index in range(200)}
     before = sample_peers(hosts, 4)
     after = sample_peers({**hosts, "new": "new"}, 4)

@@ -39,7 +39,7 @@ def check(seed):
     return expected, agreed
 
 
-def test_planted_causes_are_named():
+def test_injected_miss_causes_are_identified_for_95_percent_of_missed_tokens():
     expected, agreed = (sum(each, Counter()) for each in zip(*map(check, SEEDS), strict=True))
     print(f"named correctly: {agreed.total() / expected.total():.1%} of {expected.total()} missed tokens")
     assert len(expected) == 15
@@ -47,7 +47,7 @@ def test_planted_causes_are_named():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_tenant_sees_the_same_whether_or_not_another_has_sent_its_prompt(seed):
+def test_tenant_sees_the_same_miss_causes_whether_or_not_another_has_sent_its_prompt(seed):
     def list_visible(world):
         results = [each for each in world.run(5, ("other_tenant",)) if each.planted == "other_tenant"]
         assert world.tracking.ledger.collect()

@@ -55,20 +55,20 @@ class Instance:
         return cause, detail
 
 
-def test_system_prompt_shorter_than_a_block_is_a_below_block_miss():
+def test_miss_of_a_system_prompt_shorter_than_a_block_is_attributed_to_block_size():
     instance = Instance(784, has_states=True)
     instance.send(chat(write(240), write(100, 1)), 350, 0)
     assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
 
 
-def test_partial_block_is_no_eviction_if_the_instance_reports_no_block_size():
+def test_missed_partial_block_is_not_blamed_on_eviction_if_the_instance_reports_no_block_size():
     instance = Instance()
     instance.monitor = create_monitor("a", 0, 0)
     instance.send(chat("", write(1030)), 1030, 0)
     assert instance.send(chat("", write(1030)), 1030, 1024) == (Cause.BELOW_BLOCK, "blocks of 16 tokens")
 
 
-def test_tools_that_the_template_ignores_cost_no_hit():
+def test_adding_tools_that_the_chat_template_ignores_is_still_diagnosed_as_a_cache_hit():
     instance = Instance(128)
     body = {"input": write(294)}
     first = {"id": "resp_1"}
@@ -79,13 +79,13 @@ def test_tools_that_the_template_ignores_cost_no_hit():
     assert second["prompt_cache_diagnostics"] == {"type": "cache_hit"}
 
 
-def test_hits_coarser_than_the_reported_blocks_explain_a_below_block_miss():
+def test_miss_is_attributed_to_block_size_if_the_engine_hits_in_larger_units_than_its_blocks():
     instance = Instance(2, hit_tokens=4096)
     instance.send(chat("", write(2048)), 2048, 0)
     assert instance.send(chat("", write(2048)), 2048, 0) == (Cause.BELOW_BLOCK, "blocks of 4096 tokens")
 
 
-def test_block_dropped_by_speculative_decoding_is_a_below_block_miss():
+def test_miss_of_the_block_that_speculative_decoding_drops_is_attributed_to_block_size():
     instance = Instance(1536, has_states=True)
     for num_tokens, num_cached in ((4000, 1536), (2500, 0)):
         instance.send(chat("", write(num_tokens)), num_tokens, 0)
@@ -93,14 +93,14 @@ def test_block_dropped_by_speculative_decoding_is_a_below_block_miss():
 
 
 @pytest.mark.parametrize("path", [CHAT, TEXT])
-def test_state_saved_within_the_differing_tokens_is_a_no_state_miss(path):
+def test_miss_is_attributed_to_missing_recurrent_state_if_it_was_saved_after_the_prompts_diverge(path):
     instance = Instance(528, has_states=True)
     for seed, cause in enumerate((Cause.NEW_CONTENT, Cause.NO_STATE)):
         texts = write(1600), write(600, seed)
         assert instance.send(chat(*texts) if path == CHAT else {"prompt": "".join(texts)}, 2200, 0, path)[0] is cause
 
 
-def test_state_saved_in_the_opening_of_the_response_is_a_no_state_miss():
+def test_miss_is_attributed_to_missing_recurrent_state_if_it_was_saved_within_the_generation_prompt():
     instance = Instance(64, has_states=True)
     turns = [write(100), write(900)]
     instance.send(chat(*turns), 1026, 0)
@@ -136,7 +136,7 @@ def test_eviction_is_detected_even_if_a_content_block_is_resent_as_a_string(path
 
 
 @pytest.mark.parametrize(("num_cached", "kind"), [(2992, "cache_hit"), (2976, "cache_miss")])
-def test_difference_is_no_miss_if_all_blocks_of_the_compared_prompt_hit(num_cached, kind):
+def test_changed_message_is_not_reported_as_a_miss_if_all_blocks_of_the_earlier_prompt_hit(num_cached, kind):
     instance = Instance()
     messages = chat("", write(3000), write(100), write(100, 1))["messages"][1:]
     instance.send({"input": messages[:1]}, 3000, 0, RESPONSES, {"id": "r1"})
@@ -158,7 +158,7 @@ def test_difference_is_no_miss_if_all_blocks_of_the_compared_prompt_hit(num_cach
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_field_that_changes_the_tokens_of_the_same_text_is_named(name, first, second):
+def test_miss_cause_names_the_request_option_that_changed_the_tokenization(name, first, second):
     instance = Instance()
     instance.send({"prompt": write(1000), name: first}, 1000, 0, TEXT)
     assert instance.send({"prompt": write(1000), name: second}, 1000, 0, TEXT) == (Cause.OPTIONS_CHANGED, name)
@@ -242,7 +242,7 @@ def test_image_counts_as_its_tokens_and_not_as_its_bytes():
     assert instance.send(chat(write(10), image, "OK", write(9000, 2)), 10_000, 992)[0] is Cause.NEW_CONTENT
 
 
-def test_stored_conversation_is_part_of_the_prompt():
+def test_miss_attribution_includes_the_conversation_behind_previous_response_id():
     instance = Instance()
     first = {"instructions": write(500), "input": write(2000)}
     instance.send(first, 2500, 0, RESPONSES, {"id": "r1"})
@@ -285,7 +285,7 @@ def test_changed_option_is_reported_as_a_miss_reason_only_if_the_cache_missed(fi
         ({"lookup": [LookupPart(0, 62, MissReason.NEVER_STORED)]}, Cause.ROUTED_ELSEWHERE, "last on a"),
     ],
 )
-def test_evidence_from_the_stores_decides_the_cause(evidence, cause, detail):
+def test_evidence_from_the_stores_decides_the_miss_cause(evidence, cause, detail):
     memory = PromptMemory()
     for instance in "ab":
         match = memory.add("", split(chat("", write(1000))), BASE)
@@ -294,7 +294,7 @@ def test_evidence_from_the_stores_decides_the_cause(evidence, cause, detail):
     assert attribution.attribute(match, attribution.Circumstances(0, 16, **evidence))[0] == (cause, 992, detail)
 
 
-def test_memory_is_bounded_and_keeps_what_is_in_use():
+def test_prompt_history_is_bounded_and_keeps_recently_used_prompts():
     memory = PromptMemory(max_hashes=2000)
     sent = SentPrompts(50_000)
     kept = chat(write(100), write(100, -1))
@@ -335,7 +335,7 @@ def test_attributed_misses_add_up_to_the_uncached_tokens_for_any_request(bodies,
             assert sum(each.num_tokens for each in misses) == num_tokens - min(max(num_cached, 0), num_tokens)
 
 
-def test_guide_lists_every_cause():
+def test_guide_lists_every_miss_cause():
     guide = (Path(__file__).parents[3] / "docs/operate/misses.md").read_text()
     assert [each for each in Cause if not (each.description and f"`{each}`" in guide)] == []
 

@@ -55,7 +55,7 @@ async def test_vllm_ignores_extra_key():
         assert await list_misses(router) == [{"new_content": 641}, {"below_block": 1}]
 
 
-async def test_stream_without_usage_is_attributed_from_its_prefill():
+async def test_misses_of_a_stream_without_usage_are_attributed_from_the_prefill_response():
     async with vllm_cluster([{}], [{}]) as router:
         for prompt in (f"{PROMPT}abc", f"{PROMPT}abcdefg"):
             (await router.ask(prompt=prompt, stream=True)).raise_for_status()
@@ -122,7 +122,7 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
         assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
 
 
-async def test_explanation_finds_a_lookup_under_the_responses_id_and_takes_its_cause(tmp_path, monkeypatch, capsys):
+async def test_explain_request_takes_the_miss_cause_from_the_store_lookup_under_the_response_id(tmp_path, monkeypatch, capsys):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
         unexplained = [Miss(Cause.UNEXPLAINED, 32)]
@@ -160,7 +160,7 @@ async def test_messages_that_were_serialized_once_reach_both_engines_unchanged(e
         ("responses", {"prompt_cache_options": {"comparison_response_id": []}}, "prompt_cache_options.comparison_response_id"),
     ],
 )
-async def test_invalid_comparison_is_refused(path, fields, name):
+async def test_invalid_cache_diagnostics_option_gets_a_400_that_names_the_field(path, fields, name):
     async with vllm_cluster([{}], [{}]) as router:
         response = await router.ask(path, **fields)
         assert (response.status_code, router.prefill[0].asked) == (400, [])

@@ -66,7 +66,7 @@ def read_number(name, output):
     return float(re.search(rf"{re.escape(name)}\W* ([\d.e-]+)", output)[1])
 
 
-async def test_commands_find_the_changing_system_prompt(monkeypatch, pytestconfig):
+async def test_commands_in_the_ttft_guide_diagnose_a_changing_system_prompt(monkeypatch, pytestconfig):
     if pytestconfig.getoption("--router-tls"):
         pytest.skip("the page's commands use plain HTTP")
     monkeypatch.setenv("KVFERRY_ADMIN_KEY", "an-admin-key-for-the-guide")

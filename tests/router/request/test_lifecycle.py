@@ -34,7 +34,7 @@ def machine(*, needs_decode: bool = True, streams: bool = True, deadline: float 
     return Attempts(Rules(needs_decode=needs_decode, streams=streams, deadline=deadline))
 
 
-def test_successful_request_chooses_grants_prefills_and_decodes() -> None:
+def test_successful_request_runs_pair_choice_grant_prefill_and_decode_in_order() -> None:
     attempts = machine()
     assert attempts.start() == [steps.Choose()]
     assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
@@ -56,7 +56,7 @@ def test_an_engine_that_allocates_its_blocks_has_a_grant_step_only_after_a_failo
     assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
 
 
-def test_one_token_needs_no_grant() -> None:
+def test_single_token_request_skips_the_grant_and_decode_steps() -> None:
     attempts = machine(needs_decode=False)
     assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]
     assert attempts.handle(steps.FirstToken(last=True, token=7), 0) == [steps.Emit(), steps.Cancel(Part.PREFILL), steps.End(None)]
@@ -226,7 +226,7 @@ def test_deadline_error_names_the_stage_that_was_pending() -> None:
     ]
 
 
-def test_prefill_may_fail_once_every_page_has_arrived() -> None:
+def test_prefill_failure_after_decode_has_started_does_not_fail_the_request() -> None:
     attempts = machine()
     for event in (steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.Decoded(last=False)):
         attempts.handle(event, 0)

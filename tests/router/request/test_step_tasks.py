@@ -35,7 +35,7 @@ class Request:
         return self.log
 
 
-async def test_first_step_started_by_an_ending_step_reuses_its_task():
+async def test_first_follow_up_step_reuses_the_asyncio_task_of_the_step_that_started_it():
     request = Request()
     request.start(Part.GRANT, lambda: (request.start(Part.PREFILL, waits=True), request.start(Part.DECODE, waits=True)))
     assert await request.settle() == [Part.GRANT, Part.PREFILL, Part.DECODE]

@@ -80,7 +80,7 @@ def test_stages_add_up_whatever_the_instances_report(run_seed):
 
 
 @pytest.mark.parametrize("value", ["", "nan default", "-1.0 default", "1e999 default", "0.5"])
-def test_malformed_header_is_ignored(value):
+def test_malformed_tokenize_time_header_is_ignored(value):
     assert TokenizeTime.decode(value) is None
 
 
@@ -106,7 +106,7 @@ def build_request(time, tokenize_seconds, prefill_seconds, *, lacks_fastokens=Tr
     return request
 
 
-def test_series_of_two_routers_add_up_to_that_of_one():
+def test_latency_series_of_two_routers_add_up_to_those_of_one_router_with_all_requests():
     routers = [TimeSeries(started=990), TimeSeries(started=998)]
     single = TimeSeries(started=990)
     for index in range(30):
@@ -128,7 +128,9 @@ def test_series_of_two_routers_add_up_to_that_of_one():
     ("num_requests", "tokenize_seconds", "prefill_seconds", "lacks_fastokens", "num_advice"),
     [(9, 0.3, 0.2, True, 1), (9, 0.3, 0.2, False, 0), (9, 0.3, 2, True, 0), (9, 0.003, 0.002, True, 0), (1, 3, 0.2, True, 0)],
 )
-def test_fastokens_is_advised_only_where_it_helps(num_requests, tokenize_seconds, prefill_seconds, lacks_fastokens, num_advice):
+def test_fastokens_tokenizer_is_recommended_only_if_it_would_cut_ttft(
+    num_requests, tokenize_seconds, prefill_seconds, lacks_fastokens, num_advice
+):
     series = TimeSeries(started=1000)
     for _ in range(num_requests):
         series.add(build_request(1000, tokenize_seconds, prefill_seconds, lacks_fastokens=lacks_fastokens))

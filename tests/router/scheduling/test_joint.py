@@ -33,7 +33,7 @@ async def explain(cluster, response):
     return (await cluster.http.post("/admin/api/ExplainRequest", json=body)).json()["request"]["routing"]
 
 
-async def test_vllm_fetches_recomputes_and_prefills_locally(model_dir, hub):
+async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_prefill_on_decode(model_dir, hub):
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
         fleet = Fleet(cluster, stack, model_dir, hub)
         for name in "pd":
@@ -59,7 +59,7 @@ async def test_vllm_fetches_recomputes_and_prefills_locally(model_dir, hub):
         assert (len(fleet.servers["p"].asked), await fleet.counted('undivided_requests_total{why="local_prefill"}')) == (4, 1)
 
 
-async def test_vllm_finds_a_prefix_whose_keys_cover_a_lookahead(model_dir, hub):
+async def test_joint_placement_finds_a_vllm_prefix_stored_with_speculative_decoding_keys(model_dir, hub):
     async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
         fleet = Fleet(cluster, stack, model_dir, hub)
         store = await fleet.start_node("sp")
@@ -73,7 +73,7 @@ async def test_vllm_finds_a_prefix_whose_keys_cover_a_lookahead(model_dir, hub):
         assert option["numUncachedTokens"] == size
 
 
-async def test_sglang_keeps_its_handoff_despite_a_queue():
+async def test_sglang_request_never_prefills_on_the_decode_instance_despite_a_long_prefill_queue():
     async with serve_pair(placement=Placement.JOINT) as (cluster, server, _):
         _, profile, prefill, decode = get_state(cluster)
         profile.prefill.num_samples = 100
@@ -82,7 +82,7 @@ async def test_sglang_keeps_its_handoff_despite_a_queue():
         assert (len(server.bodies), decode.backlog.capacity_tokens) == (1, 160)
 
 
-async def test_reference_worker_is_told_to_recompute(model_dir, hub):
+async def test_reference_worker_is_told_to_recompute_if_a_peer_fetch_would_be_slower(model_dir, hub):
     roles = {"p": Role.PREFILL, "d1": Role.DECODE, "d2": Role.DECODE}
     nodes = [FakeNode(name, role, model_dir, hub) for name, role in roles.items()]
     prompt = list(range(1, 34))

@@ -75,7 +75,7 @@ def test_router_mirrors_a_peers_load_and_estimates_after_reports_in_any_order(se
 
 
 @pytest.mark.parametrize("fault", ["gap", "delay", "silence"])
-def test_peers_requests_are_dropped_from_the_load_if_their_end_could_be_missed(fault):
+def test_load_of_a_peer_router_is_dropped_after_a_lost_late_or_missing_update(fault):
     routers = Routers()
     routers.place(0)
     routers.mirror.apply(routers.deliver(0), 1024)
@@ -108,7 +108,7 @@ def read_pressure(scheduler, now, others=None):
     return measure_pressure(scheduler, Controller(scheduler, Limits()), now, others)["simulated"]
 
 
-def test_two_routers_report_the_pressure_of_one_even_if_mirroring_is_one_way():
+def test_two_routers_report_the_same_pool_pressure_as_one_even_if_load_is_shared_one_way():
     routers = Routers()
     single = Scheduler(_register(SPEC))
     for name in SPEC.decodes:
@@ -123,7 +123,7 @@ def test_two_routers_report_the_pressure_of_one_even_if_mirroring_is_one_way():
     assert read_pressure(routers.sender, 0, others) == pytest.approx(read_pressure(single, 0))
 
 
-def test_dropped_peer_requests_still_count_until_their_engine_reports_again():
+def test_expired_requests_of_a_peer_router_count_as_pressure_until_their_engine_reports_again():
     routers = Routers()
     name = routers.place(0).pair.decode.name
     routers.receiver.registry.records[name].backlog.used_tokens = 0

@@ -87,7 +87,7 @@ def guard(choose, **methods):
 
 
 @pytest.mark.parametrize("scale", [0.1, 1, 300])
-def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
+def test_prefill_time_model_converges_despite_noise_stalls_and_a_wrong_prior(scale):
     fit = LinearFit(0.02, 6e-5, 2e-9)
     rng = Random(0)
     for number in range(400):
@@ -101,7 +101,7 @@ def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
         )
 
 
-def test_fit_drops_a_feature_whose_coefficient_would_be_negative():
+def test_linear_fit_drops_a_feature_whose_coefficient_would_be_negative():
     fit = LinearFit(0.02, 1e-4, 1e-8)
     for number in range(400):
         first = 100 * (number % 7)
@@ -110,7 +110,7 @@ def test_fit_drops_a_feature_whose_coefficient_would_be_negative():
     assert fit.coefficients == pytest.approx([0.098, 2e-4, 0], rel=0.02, abs=0)
 
 
-def test_estimate_matches_the_engines_and_includes_the_queue():
+def test_ttft_and_tpot_estimates_match_the_simulated_engines_and_include_queueing():
     fleet = Fleet("p d", LeastLoad()).train()
     demand = Demand("m", engine=VLLM, prompt_bytes=24_000)
     idle = fleet.scheduler.estimate(demand, fleet.now)
@@ -259,14 +259,14 @@ def test_the_cached_tokens_of_a_messages_response_count_towards_its_prompt():
     assert fleet.place(0, prompt_bytes=4000).num_tokens == 2000
 
 
-def test_auto_starts_with_the_prefix_rule_and_then_uses_its_estimates():
+def test_auto_placement_alternates_between_instances_until_it_has_latency_estimates():
     fleet = Fleet("p1 p2 d", create_policy(Placement.AUTO))
     assert [fleet.choose().pair.prefill.name for _ in range(40)] == ["p1", "p2"] * 20
     assert fleet.train(lambda sender, _: BANDWIDTH / (4 if sender == "p1" else 1)).count_choices() == {"p2-d": 40}
 
 
 @pytest.mark.parametrize(("objective", "needs_handoff", "pair"), [(0, False, "p-d"), (0.1, False, "d-d"), (0.1, True, "p-d")])
-def test_auto_prefills_locally_only_under_a_tpot_objective(objective, needs_handoff, pair):
+def test_auto_placement_prefills_on_the_decode_instance_only_under_a_tpot_objective(objective, needs_handoff, pair):
     fleet = Fleet("p d", create_policy(Placement.AUTO, "", objective)).train()
     fleet.registry.records["p"].backlog.busy_until += 1000
     assert fleet.count_choices(needs_handoff=needs_handoff) == {pair: 40}
@@ -308,7 +308,7 @@ def test_hits_that_never_materialize_are_discounted():
     assert (prediction.uncached_tokens, prediction.wire) == pytest.approx((8000, 8000 * KV_BYTES / BANDWIDTH), rel=0.01)
 
 
-def test_ties_are_random_and_other_routers_requests_count():
+def test_placement_breaks_ties_randomly_and_counts_the_load_from_other_routers():
     fleet = Fleet("p1 p2 d1 d2")
     assert len(fleet.count_choices()) == 4
     for name in ("p1", "d2"):
@@ -351,12 +351,12 @@ def test_any_order_of_reports_keeps_predictions_finite_and_leaks_nothing(seed):
         lambda each: Choice(each.prefills[0], each.decodes[0], cost="low"),
     ],
 )
-def test_faulty_plugin_falls_back_and_is_logged_once(choose, caplog):
+def test_faulty_placement_plugin_falls_back_and_is_logged_once(choose, caplog):
     assert Fleet("p d", guard(choose)).count_choices(needs_handoff=True) == {"p-d": 40}
     assert len(caplog.records) == 1
 
 
-def test_plugin_whose_observer_raises_still_decides():
+def test_placement_plugin_is_still_used_if_its_observe_hook_raises():
     policy = guard(lambda each: Choice(each.decodes[0], each.decodes[0]), observe=lambda *_: 1 / 0)
     assert Fleet("p d", policy).count_choices() == {"d-d": 40}
 
@@ -390,7 +390,7 @@ def test_placement_previews_spread_over_instances_and_add_no_load(policy):
 
 
 @each_policy
-def test_a_prefetch_decides_between_equal_hits_unless_its_instance_is_busy(policy):
+def test_instance_that_prefetched_the_prefix_wins_among_equal_cache_hits_unless_it_is_busy(policy):
     fleet = Fleet("p1 p2 p3 p4 p5 p6 p7 d1", policy)
     hits = {f"p{n}": 0.5 for n in range(1, 8)}
     fields = {"hit_ratios": hits, "stored_ratios": hits, "prefetched_at": "p7"}

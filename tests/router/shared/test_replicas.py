@@ -106,7 +106,7 @@ async def call(router, method, **request):
     return (await router.http.post(f"/admin/api/{method}", json=request, headers=headers)).json()
 
 
-async def test_finding_suspends_a_pair_everywhere_until_any_router_lifts_it(replicas):
+async def test_wrong_kv_in_an_audit_suspends_the_pair_on_all_routers_until_any_router_lifts_it(replicas):
     async def read(router):
         cluster = await call(router, "GetCluster")
         num_suspended = sum("an audit found wrong KV" in each["cause"] for each in cluster["links"])
@@ -129,7 +129,7 @@ async def test_finding_suspends_a_pair_everywhere_until_any_router_lifts_it(repl
     await replicas.agree(find_prefill, "p")
 
 
-async def test_savings_count_once_through_restarts_of_engines_and_routers(replicas):
+async def test_saved_tokens_are_counted_once_through_restarts_of_engines_and_routers(replicas):
     async def read(router):
         metric = re.search(r"\nkvferry_fleet_saved_tokens_total\S+ (\d+)", await router.metrics())
         return metric and metric[1], (await call(router, "GetSavings"))["saved"][0]["numTokens"]
@@ -142,7 +142,7 @@ async def test_savings_count_once_through_restarts_of_engines_and_routers(replic
     await replicas.agree(read, ("1030", "1030"))
 
 
-async def test_any_id_of_any_request_is_explained_by_any_router(replicas, capsys):
+async def test_any_router_explains_a_request_by_its_request_id_or_response_id(replicas, capsys):
     names = {}
     apis = {"responses": "resp_a", "messages": "msg_b", "chat/completions": "chatcmpl-c", "completions": "cmpl-d"}
     for number, (path, response_id) in enumerate(apis.items()):
@@ -173,7 +173,7 @@ async def test_any_id_of_any_request_is_explained_by_any_router(replicas, capsys
         assert "p was the only prefill candidate" in capsys.readouterr().out
 
 
-async def test_operations_events_and_vanished_instances_outlive_their_routers(replicas):
+async def test_admin_operations_events_and_departed_instances_stay_listed_after_all_routers_restart(replicas):
     started = (await call(replicas.routers[0], "DrainInstance", instance="x", background=True))["operation"]
     assert "operation" in await call(replicas.routers[1], "GetOperation", id=started["id"])
     await call(replicas.routers[0], "ListInstances")
@@ -191,7 +191,7 @@ async def test_operations_events_and_vanished_instances_outlive_their_routers(re
     await replicas.agree(read, expected)
 
 
-async def test_requests_and_queues_of_one_router_raise_the_pressure_on_all(replicas):
+async def test_requests_on_one_router_raise_the_pool_pressure_metric_on_all_routers(replicas):
     async def read(router):
         pressure = re.search(r'pool_pressure{model="m",role="prefill"} (\S+)', await router.metrics())
         return float(pressure[1]) > 2, (await call(router, "GetCluster"))["numRequestsRunning"]
@@ -208,7 +208,7 @@ async def test_requests_and_queues_of_one_router_raise_the_pressure_on_all(repli
     await replicas.agree(read, (False, 0))
 
 
-async def test_later_router_avoids_a_drained_instance_that_its_flags_name(replicas):
+async def test_new_router_avoids_a_drained_instance_even_if_its_command_line_lists_it(replicas):
     fleet = replicas.fleet
     flags = {"prefill": (fleet.servers["p"].url,), "decode": (fleet.servers["d"].url,)}
     await (await replicas.start(**flags)).ready()
@@ -224,7 +224,7 @@ async def test_later_router_avoids_a_drained_instance_that_its_flags_name(replic
     await replicas.agree(read, ["d"])
 
 
-async def test_stream_replaces_its_oldest_entries_while_redis_is_full(tmp_path):
+async def test_redis_stream_replaces_its_oldest_entries_while_redis_is_full(tmp_path):
     from kvferry.router.shared.redis_stream import RedisStream  # Earlier releases can run the other tests.
 
     async with contextlib.AsyncExitStack() as stack:

@@ -180,7 +180,7 @@ async def test_routers_show_the_same_state_as_one_router_that_never_restarts(wor
         await Run(world, f"{run_seed} {number}").play()
 
 
-async def test_entries_are_bounded_in_number_and_time(world):
+async def test_shared_entries_are_limited_in_number_and_expire(world):
     one, other = routers = [Replica(world), Replica(world, 5e5)]
     for number in range(300):
         one.values.put(str(number), number, seconds=600)
@@ -191,7 +191,7 @@ async def test_entries_are_bounded_in_number_and_time(world):
     assert one.values.read() == other.values.read() == {}
 
 
-async def test_writes_that_a_promoted_replica_lacks_are_repeated(world):
+async def test_router_rewrites_entries_that_were_lost_in_a_redis_failover(world):
     one = Replica(world)
     one.values.put("a", 1)
     await settle([one])
@@ -235,7 +235,7 @@ async def test_link_incident_appears_once_on_every_router(world):
     assert [(len(each.incidents.list_open()), len(each.incidents.list_closed())) for each in routers] == [(0, 1)] * 3
 
 
-async def test_instance_that_times_out_is_avoided_by_all_until_it_progresses(world):
+async def test_instance_that_times_out_is_avoided_by_all_routers_until_it_progresses(world):
     clock = SimpleNamespace(now=lambda: 10.0)
     routers = [Cluster(world.directory, Channels(clock, 60), clock, Metrics()) for _ in range(2)]
     witness, other = (each.registry.ledger for each in routers)

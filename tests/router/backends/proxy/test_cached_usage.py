@@ -21,7 +21,7 @@ def build_messages_usage(num_plain, num_read, num_written):
         tuple({"prompt_tokens": 100, "prompt_tokens_details": {"cached_tokens": each}} for each in (0, 64)),
     ],
 )
-def test_placeholder_of_concurrent_dispatch_is_replaced_on_every_api(reported, expected):
+def test_cached_token_count_in_usage_is_replaced_by_that_of_prefill_on_every_api(reported, expected):
     run = SimpleNamespace(cached_tokens=64, prompt_tokens=0, completion_tokens=0)
     _record_usage(SimpleNamespace(run=run, prefill_usage={"input_tokens": 100}), reported)
     assert reported == expected

@@ -41,7 +41,7 @@ async def send_turn(router, chat, turn):
     return response.raise_for_status().json()["kvferry"]["prefill"]
 
 
-async def test_routers_without_a_directory_agree_from_the_second_turn_on(start_router):
+async def test_routers_without_a_directory_choose_the_same_instance_from_the_second_turn_on(start_router):
     routers = [await start_router() for _ in range(3)]
     await send_turn(routers[0], "other", 0)
     homes = Counter()
@@ -53,7 +53,7 @@ async def test_routers_without_a_directory_agree_from_the_second_turn_on(start_r
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_router_follows_the_requests_of_another_and_those_before_its_start(start_router, tmp_path, request):
+async def test_new_router_learns_earlier_routing_choices_through_redis_and_shares_its_own_load(start_router, tmp_path, request):
     server = RedisServer(tmp_path)
     request.addfinalizer(server.kill)
     await eventually(server.socket.exists, "Redis listens")

@@ -165,7 +165,7 @@ async def test_broken_response_names_the_server_and_the_fault(session, reply, wh
         assert await fetch(session, server.url) == (200, b"ok")
 
 
-async def test_request_that_crosses_the_end_of_an_idle_connection_is_sent_again(session, monkeypatch):
+async def test_request_is_resent_if_the_server_closes_the_idle_connection_at_the_same_moment(session, monkeypatch):
     monkeypatch.setattr(sessions, "_CROSSING_SECONDS", math.inf)
     async with Script(OK, None, OK) as server:
         assert [await fetch(session, server.url, body=b"") for _ in range(2)] == [(200, b"ok")] * 2
@@ -175,7 +175,7 @@ async def test_request_that_crosses_the_end_of_an_idle_connection_is_sent_again(
 @pytest.mark.parametrize(
     ("replies", "seconds"), [([None, None], math.inf), ([None], -1), ([[b"HTTP", b""]], math.inf)], ids=["twice", "late", "begun"]
 )
-async def test_other_lost_requests_are_not_sent_again(session, monkeypatch, replies, seconds):
+async def test_request_is_not_resent_after_a_disconnect_that_is_not_an_idle_close_race(session, monkeypatch, replies, seconds):
     monkeypatch.setattr(sessions, "_CROSSING_SECONDS", seconds)
     async with Script(OK, *replies, OK) as server:
         await fetch(session, server.url)
@@ -184,7 +184,7 @@ async def test_other_lost_requests_are_not_sent_again(session, monkeypatch, repl
         assert server.replies == [OK]
 
 
-async def test_refusal_stops_a_large_upload(session):
+async def test_early_error_response_stops_a_large_upload(session):
     async def refuse(request):
         request.transport.pause_reading()
         return web.Response(status=413) if request.content_length else web.Response()
@@ -195,7 +195,7 @@ async def test_refusal_stops_a_large_upload(session):
         assert await fetch(session, url) == (200, b"")
 
 
-async def test_leaving_or_cancelling_closes_the_connection(session):
+async def test_abandoning_a_response_or_cancelling_a_request_closes_the_connection(session):
     async with Script(CHUNKED, b"HTTP") as server:
         with await session.request(server.url, "/", {}, None):
             pass
@@ -259,7 +259,7 @@ async def test_failed_tls_connections_leave_no_unclosed_transport(session, recwa
     assert not [each for each in recwarn if "_SSLProtocolTransport" in str(each.message)]
 
 
-async def test_these_tests_run_on_the_loop_of_the_router_command():
+async def test_http_client_tests_run_on_uvloop_as_the_router_does():
     assert isinstance(asyncio.get_running_loop(), uvloop.Loop)
 
 

@@ -44,7 +44,7 @@ async def start(num_decodes=3, **options):
         COMPLETION | {"stop": "🦊 and left", "stream_interval": 3},
     ],
 )
-async def test_stream_is_the_same_wherever_it_is_cut(body):
+async def test_failover_gives_the_same_output_wherever_the_stream_is_cut(body):
     async with start() as rig:
         expected = await rig.stream(USAGE | body, url=rig.engine.url)
         for num_events in range(1, len(expected) + 1):
@@ -61,7 +61,7 @@ async def test_stream_is_the_same_wherever_it_is_cut(body):
         (COMPLETION | {"stop": "left. END", "max_tokens": 30}, False),
     ],
 )
-async def test_stream_continues_after_skipped_tokens_and_behind_a_tool_parser(body, has_tool_parser):
+async def test_failover_gives_the_same_output_despite_tokens_without_text_or_a_tool_parser(body, has_tool_parser):
     async with start() as rig:
         rig.engine.order = [0, 1, 20, 2, 3, 21, 4, 5, 6, 7, 20, *range(8, 14), 22, 22, *range(14, 20)]
         rig.engine.has_tool_parser = has_tool_parser
@@ -70,7 +70,7 @@ async def test_stream_continues_after_skipped_tokens_and_behind_a_tool_parser(bo
             assert merge(await rig.stream(USAGE | body, num_events)) == expected, num_events
 
 
-async def test_stream_does_not_continue_if_a_parser_has_consumed_text():
+async def test_stream_does_not_fail_over_if_a_parser_has_consumed_text():
     async with start() as rig:
         rig.engine.has_tool_parser = True
         rig.engine.num_consumed = 1
@@ -78,7 +78,7 @@ async def test_stream_does_not_continue_if_a_parser_has_consumed_text():
 
 
 @pytest.mark.parametrize("num_events", [1, 2])
-async def test_reasoning_that_starts_after_a_failover_is_not_the_clients_fault(num_events):
+async def test_failover_that_a_reasoning_parser_prevents_is_reported_as_a_server_error(num_events):
     async with start() as rig:
         rig.engine.delta_field = "reasoning"
         rig.engine.has_tool_parser = True
@@ -101,7 +101,7 @@ async def test_undisturbed_stream_is_unchanged_and_its_tokens_are_counted(body):
 
 
 @pytest.mark.parametrize("fault", ["end", "crash", "garbage"])
-async def test_other_faults_fail_over(fault):
+async def test_stream_completes_with_one_failover_after_each_kind_of_decode_fault(fault):
     async with start() as rig:
         rig.cutter.fault = fault
         assert merge(await rig.stream(CHAT, 3))["content"] == TEXT
@@ -109,7 +109,7 @@ async def test_other_faults_fail_over(fault):
         assert [stage["name"] for stage in request["stages"]].count("failover") == 1
 
 
-async def test_stream_leaves_a_hung_instance():
+async def test_stream_fails_over_from_a_hung_instance():
     async with start() as rig:
         rig.cutter.fault = "hang"
         rig.cutter.cuts = [3]
@@ -123,7 +123,7 @@ async def test_stream_leaves_a_hung_instance():
         assert [text.count(word) for word in ("assistant", "fox", "story", "error")] == [1, 1, 1, 0]
 
 
-async def test_error_event_names_the_obstacle():
+async def test_error_event_says_why_failover_was_not_possible():
     async def fail(body, *cuts):
         return (await rig.stream(body, *cuts))[-1]["error"]["message"]
 
@@ -138,7 +138,7 @@ async def test_error_event_names_the_obstacle():
         assert "reasoning or tool parser" in await fail(CHAT, 3)
 
 
-async def test_stream_continues_only_on_the_same_weights():
+async def test_stream_fails_over_only_to_an_instance_with_the_same_weights():
     async with start() as rig:
         for url, revision in zip(rig.urls, ("old", "new", "old"), strict=True):
             monitor = rig.router.backend.vllm.monitors[url]

@@ -24,7 +24,7 @@ def frame(payload):
         (SGLANG, b'"text":"a",%b,"matched_stop":null' % OPEN, b""),
     ],
 )
-def test_only_single_unfinished_events_are_forwarded(dialect, choice, hidden):
+def test_fast_path_forwards_only_chunks_with_one_event_and_no_finish_reason(dialect, choice, hidden):
     def send(chunk):
         sent.append(chunk)
         return True
@@ -61,7 +61,7 @@ def test_event_that_exists_only_for_its_token_ids_is_dropped():
 
 
 @pytest.mark.parametrize("value", ["false", "No", "0", "OFF", "f", "n", 0, False, "true", "yes", "1", 1, True])
-def test_flags_are_read_as_the_engines_read_them(value):
+def test_boolean_request_fields_are_coerced_as_pydantic_does_in_the_engines(value):
     expected = TypeAdapter(bool).validate_python(value)
     event = b'data: {"choices":[{"text":"a",%b%b}]}\n\n' % (OPEN, IDS)
     assert (Journal({"return_token_ids": value}, VLLM).record(event) == event) is expected

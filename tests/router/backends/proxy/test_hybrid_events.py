@@ -9,7 +9,7 @@ from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 
 
 @pytest.mark.parametrize("kinds", list(permutations(["mamba", "sliding_window", "full_attention"])))
-async def test_the_mirror_follows_the_group_with_full_attention(kinds):
+async def test_cache_mirror_tracks_only_the_full_attention_group_of_a_hybrid_model(kinds):
     mirror = CacheMirror("inproc://unused", EngineCache())
     hashes = hash_blocks((), [1, 2, 3, 4], 2)
     mirror.close()

@@ -162,7 +162,7 @@ async def send(router, path, messages, **fields):
 
 @pytest.mark.parametrize("num_chats", [5, pytest.param(24, marks=pytest.mark.extended)])
 @pytest.mark.parametrize(("path", "num_feeds"), [(CHAT, 0), (MESSAGES, 8)], ids=["events", "feed"])
-async def test_three_late_routers_compute_only_new_tokens(fleet, path, num_feeds, num_chats):
+async def test_routers_started_after_the_engines_send_each_turn_to_the_instance_that_caches_it(fleet, path, num_feeds, num_chats):
     for index in range(8):
         engine = await fleet.add_engine(has_feed=index < num_feeds)
         engine.num_uncached = 0
@@ -181,7 +181,7 @@ async def test_three_late_routers_compute_only_new_tokens(fleet, path, num_feeds
     assert sum(each.num_uncached for each in fleet.engines) / num_new < 1.06  # Each turn repeats a part of a block.
 
 
-async def test_prefix_stays_until_its_last_copy_is_removed(fleet, monkeypatch):
+async def test_router_treats_a_block_as_cached_until_the_engine_removes_its_last_copy(fleet, monkeypatch):
     """A proxy blocks the feed, so the router also has to fall back on KV events."""
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.1)
     await fleet.add_engine(has_feed=False)
@@ -202,7 +202,7 @@ async def test_prefix_stays_until_its_last_copy_is_removed(fleet, monkeypatch):
     await wait_for_blocks(router, holder, len(tokens) // SIZE + 1)
 
 
-async def test_gap_in_the_feed_brings_a_new_snapshot(fleet):
+async def test_sequence_gap_in_the_cache_feed_makes_the_router_fetch_a_new_snapshot(fleet):
     engine = await fleet.add_engine(has_feed=True)
     await fleet.add_router()
     [subscriber] = engine.feed.log._subscribers.values()
@@ -219,7 +219,7 @@ async def explain(router, messages, previous=None, **fields):
 
 
 @needs_core
-async def test_prefix_that_no_router_has_seen_is_not_new_content(fleet):
+async def test_miss_of_a_prefix_cached_before_the_router_started_is_attributed_to_routing(fleet):
     holder = await fleet.add_engine(has_feed=True)
     await fleet.add_engine(has_feed=True)
     messages = []
@@ -233,7 +233,7 @@ async def test_prefix_that_no_router_has_seen_is_not_new_content(fleet):
 
 @needs_core
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_causes_do_not_depend_on_the_router_of_the_earlier_turn(fleet, tmp_path):
+async def test_miss_causes_are_the_same_whichever_router_served_the_previous_turn(fleet, tmp_path):
     server = RedisServer(tmp_path)
     fleet.stack.callback(server.kill)
     await eventually(server.socket.exists, "Redis listens")

@@ -25,6 +25,6 @@ INLINE = "data:image/png;base64,AAAA"
         ("messages", {"type": "text", "text": json.dumps({"image_url": URL}, separators=(",", ":"))}, False),
     ],
 )
-def test_only_media_to_download_count_as_urls(padding, field, part, expected):
+def test_has_media_url_is_true_only_for_media_that_the_engine_must_download(padding, field, part, expected):
     body = {field: [{"role": "user", "content": [{"type": "text", "text": "a" * padding}, part]}]}
     assert has_media_url(read(json.dumps(body).encode())) is expected

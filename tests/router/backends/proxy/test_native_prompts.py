@@ -53,7 +53,7 @@ def generate(rng):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_parts_and_common_prefixes_are_those_of_the_parsed_messages(seed):
+def test_native_message_splitting_and_prefix_matching_agree_with_parsed_json(seed):
     rng = random.Random(seed)
     memory = PromptMemory()
     has_blocks = seed % 2 == 1
@@ -98,5 +98,5 @@ def test_request_buffer_is_held_exactly_as_long_as_its_prompt():
 
 
 @pytest.mark.parametrize("num_messages", [4096, 4097])
-def test_too_many_messages_are_compared_as_one_text(num_messages):
+def test_prompt_with_over_4096_messages_is_treated_as_one_text(num_messages):
     assert split({"messages": [{}] * num_messages}, {}, 1).is_text == (num_messages > 4096)

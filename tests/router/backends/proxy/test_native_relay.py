@@ -80,7 +80,7 @@ def relay(data, journal=None, read_size=1 << 15):
     JOURNALS,
     st.integers(200, 2000),
 )
-def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, read_size):
+def test_native_relay_gives_the_same_output_and_failover_journal_as_the_python_relay(tokens, mutants, settings, read_size):
     payloads = tokens + mutants
     (journal, expected) = (settings and Journal(*settings) for _ in range(2))
     output, left = relay(b"".join(map(frame, payloads)), journal, read_size)
@@ -96,7 +96,7 @@ def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, re
 @given(
     st.lists(st.tuples(st.sampled_from(TOKENS) | MUTANTS, st.sampled_from(RECORDS)) | SILENT, max_size=20), st.integers(200, 2000)
 )
-def test_trail_matches_the_python_relay(parts, read_size):
+def test_native_relay_records_the_same_resume_state_as_the_python_relay(parts, read_size):
     payloads = [event[:-3] + record + event[-3:] for event, record in parts]
     trail = Trail("a")
     expected = Trail("a")
@@ -113,7 +113,7 @@ def test_trail_matches_the_python_relay(parts, read_size):
     assert (b"".join(sent), vars(forwarded)) == (output, vars(expected))
 
 
-def test_any_line_ends_and_comments_match_the_python_relay(run_seed):
+def test_native_and_python_relays_agree_for_any_line_endings_and_sse_comments(run_seed):
     num_relayed = 0
     for seed in range(run_seed, run_seed + 200):
         rng = Random(seed)
@@ -158,7 +158,7 @@ def test_native_relay_hands_an_unusual_event_and_all_later_ones_back_to_python(r
     assert relay(token + rest + token) == (token, rest + token)
 
 
-def test_recorded_ids_are_bounded():
+def test_native_relay_stops_when_its_buffer_of_recorded_token_ids_is_full():
     chunk = frame(b'data: {%b,"token_ids":[%b1]}\n\n' % (OPEN, b"1," * 20_000))
     journal = Journal({}, VLLM)
     assert relay(chunk * 3, journal)[1] == chunk

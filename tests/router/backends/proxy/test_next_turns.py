@@ -28,7 +28,7 @@ def records():
     return {name: Record(Instance(name, role), is_ready=True) for name, role in roles.items()}
 
 
-def test_only_instance_with_a_conversation_is_assumed_to_cache_all_earlier_turns(records):
+def test_sole_instance_that_served_a_conversation_is_assumed_to_cache_all_earlier_turns(records):
     hits = estimate_hits(TURN, {"p0": 0.999, "p1": 0.1, "d1": 1.0}, records, 0)
     num_cached = {name: ratio * TURN.num_tokens for name, ratio in hits.items()}
     assert num_cached == pytest.approx({"p0": 102_000, "p1": 10_000, "d1": 102_000}, abs=50)
@@ -48,7 +48,7 @@ def test_cache_lookup_runs_if_the_conversations_instance_is_busy_or_down(records
     assert estimate_hits(TURN, {"p0": 1}, records, 3)
 
 
-def test_edited_or_much_longer_prompt_is_no_next_turn():
+def test_edited_or_much_longer_prompt_is_not_treated_as_the_next_turn_of_a_conversation():
     assert describe_turn(BASE, write_chat(400_000, 10, 10), 300_000, 0) is None
     assert describe_turn(BASE, write_chat(400_000, 10, 200_000), 400_000, 0) is None
 
@@ -57,7 +57,7 @@ def test_edited_or_much_longer_prompt_is_no_next_turn():
     ("num_new_bytes", "num_confirmed", "age", "needs_rendering"),
     [(8000, 99_000, 30, False), (24_000, 99_000, 30, True), (8000, 0, 30, True), (8000, 99_000, 90, True)],
 )
-def test_turn_is_rendered_only_if_the_known_tokens_are_far_behind_unconfirmed_or_old(
+def test_turn_is_tokenized_again_only_if_the_remembered_tokens_are_far_behind_unconfirmed_or_old(
     num_new_bytes, num_confirmed, age, needs_rendering
 ):
     base = KnownPrompt(BASE.prompt, BASE.tokens, expires=600, num_confirmed=num_confirmed)

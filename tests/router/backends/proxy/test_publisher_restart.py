@@ -30,7 +30,7 @@ async def test_blocks_are_dropped_when_the_publisher_exits_and_its_successor_is_
             assert not mirror.is_complete
 
 
-async def test_the_kernel_probes_a_silent_publisher():
+async def test_connection_to_a_kv_event_publisher_uses_tcp_keepalive():
     def has_keepalive_timer():
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
         return any(row[2].endswith(f":{port:04X}") and row[5].startswith("02:") for row in rows)

@@ -46,7 +46,7 @@ async def converse(router):
 
 
 @pytest.mark.parametrize("is_split", [False, True])
-async def test_conversations_stay_on_their_ranks_and_use_all(is_split):
+async def test_conversations_stick_to_their_dp_rank_and_spread_over_all_ranks(is_split):
     async with start(is_split=is_split, first_rank=8) as router:
         assert await converse(router) == [[0] * 5, [TURN] * 5, [2 * TURN] * 5]
         for server in router.decode + router.prefill * is_split:
@@ -54,7 +54,7 @@ async def test_conversations_stay_on_their_ranks_and_use_all(is_split):
         assert len((await router.http.get("/ready")).json()["instances"]) == 1 + is_split
 
 
-async def test_load_placement_leaves_the_choice_to_the_engine():
+async def test_load_based_placement_lets_the_engine_choose_the_dp_rank():
     async with start(placement=Placement.LOAD) as router:
         assert (await converse(router))[1] == [0] * 5
         assert not any("x-data-parallel-rank" in each.headers for each in router.decode[0].asked)
@@ -76,7 +76,7 @@ async def test_popular_prefix_spreads_and_avoids_a_rank_that_others_keep_busy():
         assert set(server.served[-3:]) == {0, 2, 3}
 
 
-async def test_rank_that_the_client_names_is_used_and_remembered():
+async def test_dp_rank_in_the_request_header_is_used_and_remembered_for_the_next_turn():
     async with start(is_split=True) as router:
         await count_cached(router, "a" * TURN, **{"x-data-parallel-rank": "2"})
         assert await count_cached(router, "a" * 2 * TURN) == TURN
@@ -117,7 +117,7 @@ async def test_next_turn_goes_to_the_same_dp_rank_before_the_cache_feed_reports_
         assert await converse(router) == [[turn * TURN] * 5 for turn in range(3)]
 
 
-async def test_kv_events_of_each_rank_override_the_history():
+async def test_kv_events_of_each_rank_override_the_routing_history():
     with zmq.asyncio.Context() as context, contextlib.ExitStack() as stack:
         publishers = [stack.enter_context(context.socket(zmq.XPUB)) for _ in range(3)]
         sequences = Counter()
@@ -157,7 +157,7 @@ async def test_kv_events_of_each_rank_override_the_history():
             await publish(2, {"type": "BlockRemoved", "block_hashes": [21, 21]}, 0)
 
 
-async def test_sglang_instances_get_their_own_ranks_and_decode_learns_that_of_prefill():
+async def test_sglang_prefill_and_decode_get_separate_dp_ranks_and_decode_is_told_the_prefill_rank():
     async def send(text, **fields):
         assert (await cluster.http.post("/generate", json={"text": text, **fields})).status_code == 200
         sent = prefill.bodies[-1], decode.bodies[-1]
@@ -186,7 +186,9 @@ async def test_sglang_instances_get_their_own_ranks_and_decode_learns_that_of_pr
         ((2, 1), {"disagg_prefill_dp_rank": 1}, None, (1, None)),
     ],
 )
-async def test_each_sglang_instance_gets_the_named_rank_that_applies_to_it(placement, num_ranks, fields, header, expected):
+async def test_dp_ranks_that_the_client_requests_are_passed_to_the_matching_sglang_instances(
+    placement, num_ranks, fields, header, expected
+):
     async with serve_pair(num_ranks=num_ranks, **placement) as (cluster, prefill, decode):
         for request in ({"text": "a"}, {"text": ["a", "b"]}, {"text": "a", "sampling_params": {"n": 2}}):
             headers = {"X-Data-Parallel-Rank": header} if header else {}
@@ -197,7 +199,7 @@ async def test_each_sglang_instance_gets_the_named_rank_that_applies_to_it(place
 
 
 @pytest.mark.parametrize("num_ranks", [(1, 1), (2, 1), (1, 2), (2, 2)])
-async def test_rank_that_no_sglang_instance_has_is_refused_by_name(num_ranks):
+async def test_invalid_sglang_dp_rank_gets_a_400_that_names_the_field(num_ranks):
     async with serve_pair(num_ranks=num_ranks) as (cluster, prefill, decode):
         for name, value in itertools.product(("routed_dp_rank", "disagg_prefill_dp_rank"), (2, -1, 0.5, "a", [0, 1], 10**400)):
             response = await cluster.http.post("/generate", json={"text": ["a", "b"], name: value})

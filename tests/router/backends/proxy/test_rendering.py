@@ -50,7 +50,7 @@ async def tokenize(tokenizer, engine, path, body, *, has_plugin=True):
 
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("seed", range(8))
-async def test_each_router_gets_exact_tokens_from_one_short_call_per_turn(path, seed):
+async def test_each_router_gets_exact_tokens_from_one_short_tokenize_call_per_turn(path, seed):
     rng = random.Random(seed)
     conversation = Conversation(rng, 6000, 80, num_tools=rng.choice((0, 1, 30)), reasons=rng.random() < 0.7)
     engine = Engine(drops_reasoning=rng.random() < 0.5)
@@ -71,7 +71,7 @@ async def test_each_router_gets_exact_tokens_from_one_short_call_per_turn(path, 
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_long_tools_are_not_tokenized_again_for_a_short_conversation(path):
+async def test_long_tool_definitions_are_not_tokenized_again_for_a_short_conversation(path):
     conversation = Conversation(random.Random(0), 50, 50, num_tools=200)
     engine = Engine()
     tokenizer = Tokenizer(ManualClock())
@@ -83,7 +83,7 @@ async def test_long_tools_are_not_tokenized_again_for_a_short_conversation(path)
 
 
 @pytest.mark.parametrize(("hit_grows", "num_whole"), [(True, 1), (False, 3)])
-async def test_conversation_is_tokenized_again_only_if_its_hit_stops_growing(hit_grows, num_whole):
+async def test_conversation_is_tokenized_again_only_if_its_cache_hit_stops_growing(hit_grows, num_whole):
     conversation = Conversation(random.Random(0), 6000, 20)
     engine = Engine()
     clock = ManualClock()
@@ -107,7 +107,7 @@ async def test_conversation_is_tokenized_again_only_if_its_hit_stops_growing(hit
         (PATHS[2], {"type": "function_call_output", "output": [{"type": "input_image"}]}),
     ],
 )
-async def test_media_are_never_rendered(path, item, padding):
+async def test_requests_with_media_are_not_tokenized_for_routing(path, item, padding):
     body = {"input" if path == PATHS[2] else "messages": [{"role": "user", "content": padding}] * 5 + [item]}
     with pytest.raises(NotTokenizedError, match="media"):
         await tokenize(Tokenizer(ManualClock()), None, path, body)

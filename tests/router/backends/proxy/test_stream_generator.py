@@ -82,7 +82,7 @@ def check(scenario, received, *, fails_over):
     ("relay", "route"),
     [*(("python", each) for each in ROUTES), *(("native", each) for each in ROUTES if each not in ("messages", "responses"))],
 )
-async def test_relays_agree_with_a_standard_parser(relay, route, run_seed, monkeypatch):
+async def test_sse_relays_agree_with_a_standard_parser(relay, route, run_seed, monkeypatch):
     if relay == "python":
         monkeypatch.setattr(native, "Relay", None)
     elif native.Relay is None or https.IS_ON:

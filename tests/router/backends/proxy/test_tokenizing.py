@@ -70,7 +70,7 @@ async def test_only_the_new_end_of_a_chat_is_tokenized(role_first):
 
 
 @needs_core
-async def test_known_text_is_used_only_by_its_tenant_and_template_until_it_expires():
+async def test_cached_tokenization_is_reused_only_for_the_same_tenant_and_options_until_it_expires():
     engine = Engine()
     await engine.check(prompt=DOCUMENT, cache_salt="a")
     assert await engine.check(prompt=DOCUMENT + "s and more", cache_salt="a") < 1500
@@ -81,14 +81,14 @@ async def test_known_text_is_used_only_by_its_tenant_and_template_until_it_expir
 
 
 @needs_core
-async def test_excerpt_that_tokenizes_differently_is_not_trusted():
+async def test_whole_chat_is_tokenized_if_its_last_messages_tokenize_differently_on_their_own():
     engine = Engine()
     engine.numbers_turns = True
     await engine.check(messages=build_chat(DOCUMENT, *"abcd"))
     assert await engine.check(messages=build_chat(DOCUMENT, *"abcdef")) > len(DOCUMENT)
 
 
-async def test_time_limit_grows_with_the_text():
+async def test_tokenize_timeout_grows_with_the_prompt_length():
     engine = Engine()
     await engine.check(seconds=0, prompt="w" * 4_000_000)
     engine.seconds = 60
@@ -129,7 +129,7 @@ def test_prompts_that_are_never_continued_leave_room_for_conversations():
 
 
 @pytest.mark.parametrize("block_tokens", [1, 16, 25, 26, 27, 58, 528])  # 26 and 58 end exactly with a BLAKE2b block.
-def test_native_keys_equal_the_stored_format(block_tokens):
+def test_natively_hashed_block_keys_equal_those_of_the_python_implementation(block_tokens):
     rng = random.Random(block_tokens)
     model = Fingerprint("m", "r", "float32")
     tokens = [rng.getrandbits(32) for _ in range(4 * block_tokens - 1)]

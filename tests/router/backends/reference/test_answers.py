@@ -102,7 +102,7 @@ async def test_token_ids_are_returned_on_request(nodes: list[FakeNode], hub: Hub
         assert "token_ids" not in (await cluster.complete()).json()["choices"][0]
 
 
-async def test_one_token_needs_no_grant_and_no_decode(nodes: list[FakeNode], tokenizer: Any) -> None:
+async def test_single_token_request_is_served_by_prefill_without_a_handoff(nodes: list[FakeNode], tokenizer: Any) -> None:
     async with serving(nodes) as cluster:
         body = (await cluster.complete(max_tokens=1)).raise_for_status().json()
         assert body["usage"]["completion_tokens"] == 1

@@ -55,7 +55,7 @@ def test_template_renders_as_transformers_does(name: str, messages: list[dict[st
         "{{ ''.__class__.__base__.__subclasses__() }}",
     ],
 )
-def test_refusals_and_escapes_are_template_errors(source: str) -> None:
+def test_template_that_raises_or_escapes_the_sandbox_gives_a_template_error(source: str) -> None:
     with pytest.raises(TemplateError):
         ChatTemplate(source, {}).render([])
 
@@ -81,7 +81,7 @@ def test_template_is_found_wherever_models_keep_it(
 
 
 @pytest.mark.parametrize("config", ['{"chat_template": "{% if %}"}', "[]", "{", '{"chat_template": 3}'])
-def test_broken_template_is_named(tmp_path: Path, config: str) -> None:
+def test_error_for_a_broken_chat_template_names_the_model_directory(tmp_path: Path, config: str) -> None:
     (tmp_path / "tokenizer_config.json").write_text(config)
     with pytest.raises(ModelFilesError, match=str(tmp_path)):
         find_template(tmp_path)

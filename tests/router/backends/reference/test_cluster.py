@@ -64,7 +64,7 @@ async def test_router_without_nodes_is_healthy_but_not_ready() -> None:
         assert (await cluster.http.get("/admin/state.json")).json()["nodes"] == []
 
 
-async def test_a_router_over_stores_says_that_it_serves_no_requests(model_dir: Path, hub: Hub) -> None:
+async def test_router_with_only_store_nodes_reports_that_it_is_directory_only(model_dir: Path, hub: Hub) -> None:
     """As that of `kvferry up --engine vllm --store-bytes`: the daemons beside the engines have no worker for it."""
     store = FakeNode("store", Role.STORE, model_dir, hub)
     engine = FakeNode("engine", Role.PREFILL, model_dir, hub)
@@ -87,7 +87,7 @@ async def _is_missing_a_pair(cluster: FakeCluster) -> bool:
     return not ready["directory_only"] and ready["why"] == "no compatible prefill/decode pair is registered"
 
 
-async def test_block_sizes_may_differ_and_models_may_not(model_dir: Path, hub: Hub) -> None:
+async def test_instances_pair_across_block_sizes_but_not_across_models_or_kv_shapes(model_dir: Path, hub: Hub) -> None:
     nodes = [
         FakeNode("p", Role.PREFILL, model_dir, hub, block_tokens=4),
         FakeNode("d", Role.DECODE, model_dir, hub, block_tokens=8),
@@ -134,7 +134,7 @@ async def test_requests_are_routed_between_two_models(model_dir: Path, hub: Hub)
         assert (await cluster.complete()).json()["kvferry"]["prefill"] == "p"
 
 
-async def test_requests_spread_over_the_least_loaded(model_dir: Path, hub: Hub) -> None:
+async def test_requests_spread_over_the_least_loaded_instances(model_dir: Path, hub: Hub) -> None:
     nodes = [FakeNode(f"x{index}", Role.BOTH, model_dir, hub) for index in range(3)]
     for node in nodes:
         node.script.prefill_seconds = 1.0
@@ -321,7 +321,7 @@ async def test_prompt_goes_to_the_node_that_stores_it(placement: Placement, mode
         ("models/tiny", ["{}", "{}/", "./tiny", "tiny/", "models/tiny", "../models/tiny", "~/models/tiny", "."]),
     ],
 )
-async def test_the_model_flag_value_names_the_model(directory, accepted, model_dir, hub, tmp_path):
+async def test_model_can_be_requested_by_the_name_or_path_that_it_was_loaded_from(directory, accepted, model_dir, hub, tmp_path):
     path = tmp_path / directory
     path.parent.mkdir(parents=True)
     path.symlink_to(model_dir)

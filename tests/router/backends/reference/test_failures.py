@@ -166,7 +166,9 @@ async def test_corrupted_pages_are_counted_and_the_prompt_is_recomputed(nodes: l
     assert len(nodes[0].prefills) == 2
 
 
-async def test_a_full_pool_is_waited_for(nodes: list[FakeNode], caplog: pytest.LogCaptureFixture) -> None:
+async def test_request_is_retried_until_the_full_decode_pool_has_room(
+    nodes: list[FakeNode], caplog: pytest.LogCaptureFixture
+) -> None:
     nodes[1].script.grant_errors.extend([OutOfBlocksError("full")] * 3)
     async with serving(nodes) as cluster:
         answer = (await cluster.complete()).raise_for_status().json()

@@ -52,7 +52,7 @@ def test_characters_split_over_tokens_come_out_whole(text: str, edges: list[int]
 
 
 @given(st.lists(st.binary(min_size=1, max_size=3), max_size=30))
-def test_invalid_utf8_streams_as_the_whole_output_decodes(parts: list[bytes]) -> None:
+def test_invalid_utf8_gives_the_same_text_streamed_as_decoded_at_once(parts: list[bytes]) -> None:
     tokens = Bytes(parts)
     detokenizer = Detokenizer(tokens.decode)
     text = "".join(detokenizer.push(index) for index in range(len(parts))) + detokenizer.finish()

@@ -49,12 +49,12 @@ def test_a_prompt_that_cannot_fit_is_refused_without_tokenising_it(text: ModelTe
     assert caught.value.field == "prompt"
 
 
-def test_a_refusal_of_the_template_is_the_users_error(text: ModelText) -> None:
+def test_chat_that_the_template_rejects_is_an_invalid_request(text: ModelText) -> None:
     with pytest.raises(InvalidRequestError, match="refused by the template"):
         text.chat_prompt([Message(role="user", content="refuse me")], 1000)
 
 
-def test_a_model_without_a_template_says_what_to_use(tmp_path: Path) -> None:
+def test_chat_without_a_template_gets_an_error_that_suggests_the_completions_endpoint(tmp_path: Path) -> None:
     (tiny_tokenizer(tmp_path) / "chat_template.jinja").unlink()
     with pytest.raises(InvalidRequestError, match="/v1/completions"):
         load(tmp_path).chat_prompt([Message(role="user", content="hi")], 1000)

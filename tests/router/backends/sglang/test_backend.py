@@ -70,7 +70,7 @@ async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), prefill_info=None
             yield cluster, prefill, decode
 
 
-async def test_savings_come_from_the_prefill_instances_metrics():
+async def test_cache_savings_come_from_the_prefill_instances_metrics():
     async with serve_pair(prefill_info={"enable_metrics": True}) as (cluster, _, _):
 
         async def get_savings():
@@ -84,7 +84,7 @@ async def test_savings_come_from_the_prefill_instances_metrics():
         assert saved[:2] == [("engine", "40", 20), ("memory", "16", 8)]
 
 
-async def test_both_instances_get_the_routers_room_and_the_tenants_salt():
+async def test_both_instances_get_the_routers_bootstrap_room_and_the_tenants_salt():
     async with serve_pair() as (cluster, prefill, decode):
         body = {"text": "a", "bootstrap_host": "other.invalid", "bootstrap_room": 7, "kv_namespace": "acme"}
         response = await cluster.http.post("/generate", json=body, headers={"x-override-bootstrap-room": "7"})
@@ -104,7 +104,7 @@ async def test_both_instances_get_the_routers_room_and_the_tenants_salt():
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
+async def test_failed_transfer_is_retried_twice_in_new_bootstrap_rooms(stream):
     async with serve_pair() as (cluster, _, decode):
         decode.num_failures = 5
         failed = await cluster.complete(stream=stream)
@@ -115,7 +115,7 @@ async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
         assert len({body["bootstrap_room"] for body in decode.bodies}) == 6
 
 
-async def test_only_a_pause_is_shown_as_paused():
+async def test_leaving_or_unhealthy_instance_is_not_shown_as_paused():
     async with serve_pair() as (cluster, _, decode):
         [record] = [each for each in cluster.router.cluster.registry.records.values() if each.instance.role.decodes]
         for features, state in (("resume", (True, True)), ("resume, leaving", (False, False)), ("unhealthy", (True, False))):
@@ -144,7 +144,7 @@ async def test_abort_on_the_prefill_instance_is_not_retried(stream):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_samples_run_in_their_own_rooms_and_are_retried_alone(stream):
+async def test_parallel_samples_get_their_own_bootstrap_rooms_and_are_retried_separately(stream):
     async with serve_pair() as (cluster, _, decode):
         decode.result = {"id": "a", "created": 1, "choices": [{"index": 0, "text": "b"}]}
         decode.num_failures = 1
@@ -156,7 +156,7 @@ async def test_samples_run_in_their_own_rooms_and_are_retried_alone(stream):
         assert (await cluster.complete(n=2, stream=stream)).status_code == 502
 
 
-async def test_each_salt_of_a_batch_stays_within_the_tenant():
+async def test_each_cache_salt_of_a_batch_is_scoped_to_the_tenant():
     async with serve_pair() as (cluster, _, decode):
         body = {"text": ["a", "b"], "cache_salt": ["rival", ""], "kv_namespace": "acme", "kv_hints": {}}
         assert (await cluster.http.post("/generate", json=body)).status_code == 200
@@ -186,7 +186,7 @@ async def test_routed_experts_are_refused_if_only_one_instance_returns_them():
 
 
 @pytest.mark.parametrize("logprobs", [None, 1])
-async def test_prefill_is_not_asked_to_repeat_the_prompt(logprobs):
+async def test_prefill_request_omits_prompt_echo_options_unless_logprobs_need_them(logprobs):
     fields = {"echo": True, "return_token_ids": True, "return_prompt_token_ids": True}
     async with serve_pair() as (cluster, prefill, decode):
         (await cluster.http.post("/v1/completions", json={"prompt": "a", "logprobs": logprobs, **fields})).raise_for_status()
@@ -204,7 +204,7 @@ async def test_prefill_is_not_asked_to_repeat_the_prompt(logprobs):
         ({"disable_radix_cache": True}, {}, None),
     ],
 )
-async def test_prompt_that_is_routed_by_estimate_is_counted(info, fields, cause, tmp_path):
+async def test_routing_without_exact_prompt_tokens_is_counted_by_cause(info, fields, cause, tmp_path):
     if cause == "media":
         info = {"kv_events_config": json.dumps({"publisher": "zmq", "endpoint": f"ipc://{tmp_path}/e"})}
     async with serve_pair(num_ranks=(2, 1), prefill_info=info) as (cluster, _, _):

@@ -7,7 +7,7 @@ from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 
 
 @pytest.mark.parametrize("pages", [[[1, 2], [3, 4]], [[[1, 2], [2, 3]], [[3, 4], [4, 5]]]], ids=["tokens", "bigrams"])
-async def test_blocks_are_scoped_by_the_salt_and_survive_host_evictions(pages):
+async def test_mirrored_blocks_are_scoped_by_cache_salt_and_survive_eviction_from_the_cpu_tier(pages):
     mirror = CacheMirror("inproc://unused", cache := EngineCache())
     mirror.close()
     stored = {"type": "BlockStored", "block_size": 2, "medium": "GPU", "cache_salt": "acme"}

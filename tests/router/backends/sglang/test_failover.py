@@ -95,7 +95,7 @@ async def start():
 
 
 @pytest.mark.parametrize(("step", "is_incremental", "limit"), [(1, False, {}), (3, True, {"max_tokens": 14})])
-async def test_chat_is_the_same_wherever_it_is_cut(step, is_incremental, limit):
+async def test_failover_gives_the_same_chat_output_wherever_the_stream_is_cut(step, is_incremental, limit):
     async with start() as (stream, decode):
         decode.step = step
         decode.is_incremental = is_incremental
@@ -110,7 +110,7 @@ async def test_chat_is_the_same_wherever_it_is_cut(step, is_incremental, limit):
             assert all("reasoning_content" in choice["delta"] for event in events for choice in event["choices"])
 
 
-async def test_chat_with_reasoning_ends_with_the_reason():
+async def test_cut_stream_with_reasoning_content_ends_with_an_error_that_names_the_parser():
     async with start() as (stream, decode):
         decode.field = "reasoning_content"
         assert "reasoning or tool parser" in (await stream(CHAT, 3))[-1]["error"]["message"]

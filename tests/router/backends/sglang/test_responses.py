@@ -24,7 +24,7 @@ def test_routed_experts_cover_the_prompt_and_the_output(holder):
     assert merge(prefill, decode)[holder]["routed_experts"] == encode(b"12345678")
 
 
-def test_unknown_details_of_the_prompt_and_the_first_token_are_merged():
+def test_unknown_meta_info_fields_of_prefill_and_decode_are_merged():
     prefill = {"input_future": [1, 2], "output_future": [[3]], "only_in_prefill": 4, "completion_tokens": 1}
     decode = {"input_future": [], "output_future": [None, [5]], "completion_tokens": 2, "finish_reason": "length"}
     merged = merge([{"meta_info": prefill}], [{"meta_info": decode}])[0]["meta_info"]
@@ -39,7 +39,7 @@ def test_samples_get_the_seeds_that_sglang_derives():
 
 
 @pytest.mark.parametrize("params", [None, [], [1], {"n": 0}, {"n": "2"}, {"n": 2, "beam_width": 4}, [{"n": 2}, {"n": 3}]])
-def test_other_values_of_n_are_left_to_the_engine(params):
+def test_request_is_not_split_into_samples_for_beam_search_or_an_invalid_or_mixed_n(params):
     assert samples.split("/generate", {"sampling_params": params}) == [{"sampling_params": params}]
 
 

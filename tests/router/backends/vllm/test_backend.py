@@ -105,7 +105,7 @@ async def test_streams_pass_byte_for_byte() -> None:
         assert "stream_options" not in router.prefill[0].asked[0].body
 
 
-async def test_requests_alternate_between_instances_and_all_prompts_are_fetched() -> None:
+async def test_requests_spread_over_instances_and_decode_fetches_the_kv_of_every_prompt() -> None:
     async with vllm_cluster() as router:
         answers = await asyncio.gather(*(router.ask(prompt=f"p{number}", stream=number % 2 == 0) for number in range(40)))
         assert [f"p{number}" in answer.text for number, answer in enumerate(answers)] == [True] * 40
@@ -114,7 +114,7 @@ async def test_requests_alternate_between_instances_and_all_prompts_are_fetched(
 
 
 @pytest.mark.parametrize("several", [{"n": 2}, {"prompt": ["a", "b"]}, {"prompt": [[1], [2]]}, {"use_beam_search": True}])
-async def test_requests_with_several_sequences_are_aggregated(several: dict[str, Any]) -> None:
+async def test_request_with_several_sequences_runs_entirely_on_a_decode_instance(several: dict[str, Any]) -> None:
     async with vllm_cluster() as router:
         assert (await router.ask(**several)).status_code == 200
         assert [server.computed for server in router.prefill + router.decode] == [0, 0, 1, 0]
@@ -257,7 +257,9 @@ async def shared(router: VllmCluster) -> list[bool]:
     return [params.get("may_share", False) for params in told]
 
 
-async def test_split_prefill_is_opt_in_and_needs_an_idle_decode_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sharing_prefill_work_with_decode_is_opt_in_and_needs_an_idle_decode_instance(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with concurrent_cluster(share_prompts=SharePrompts.IDLE) as router:
         assert await shared(router) == [False, False], "they take no time"
         monkeypatch.setattr(overlap, "_MIN_SPLIT_SECONDS", 0.0)
@@ -338,7 +340,7 @@ async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_star
         assert await count_early(router, await queue_prefills(router, 8)) == 8
 
 
-async def test_concurrent_dispatch_with_a_released_sidecar_needs_an_idle_instance() -> None:
+async def test_concurrent_dispatch_with_a_sidecar_of_an_earlier_release_needs_an_idle_instance() -> None:
     async with concurrent_cluster(1, await_start=False) as router:
         assert await count_early(router, await queue_prefills(router, 3)) == 1
         assert await router.counted('sequential_dispatches_total{why="no_start_report"}') == 2
@@ -349,7 +351,9 @@ async def test_concurrent_dispatch_with_a_released_sidecar_needs_an_idle_instanc
     [({}, True), ({"store": False}, False), ({"store": False, "tools": [{"type": "code_interpreter"}] * 1000}, True)],
     ids=["stored", "not stored", "server's tools"],
 )
-async def test_a_response_that_may_use_the_servers_state_follows_its_prefill(fields: dict[str, Any], is_stateful: bool) -> None:
+async def test_stateful_responses_api_request_is_sent_to_decode_only_after_prefill(
+    fields: dict[str, Any], is_stateful: bool
+) -> None:
     async with concurrent_cluster(1) as router:
         assert (await router.ask("responses", **fields)).json()["text"] == ANSWER
         assert ("transfer_id" in router.decode[0].asked[-1].body["kv_transfer_params"]) is not is_stateful
@@ -357,7 +361,9 @@ async def test_a_response_that_may_use_the_servers_state_follows_its_prefill(fie
 
 
 @pytest.mark.parametrize(("error", "num_calls"), [(ProtocolError("a released engine"), 1), (StaleGrantError("declined"), 2)])
-async def test_a_failed_start_report_means_sequential_dispatch(error: Exception, num_calls: int) -> None:
+async def test_decode_is_dispatched_after_prefill_if_the_wait_for_prefill_to_start_fails(
+    error: Exception, num_calls: int
+) -> None:
     calls = []
 
     async def await_start(transfer_id: str, _: object) -> None:

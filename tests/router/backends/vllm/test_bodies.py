@@ -35,7 +35,7 @@ def test_prefill_gets_the_fields_that_affect_the_prompt_and_not_the_costly_outpu
     assert (asked["max_tokens"], asked["stream"]) == (1, False)
 
 
-def test_prefill_of_a_forced_tool_on_messages_shows_no_incomplete_arguments() -> None:
+def test_messages_api_prefill_with_a_forced_tool_stops_before_the_tool_arguments() -> None:
     body = {"messages": [], "stop_sequences": ["END"], "tool_choice": {"type": "tool", "name": "f"}}
     forced = json.loads(for_prefill(body))
     assert forced["stop_sequences"] == ["{"]

@@ -64,7 +64,7 @@ def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
 
 
 @pytest.mark.parametrize(("windows", "followed"), [((None, 64), 0), ((2, 2, None), 2), ((64, 128), 0)])
-def test_hybrid_model_shows_its_blocks_of_full_attention(windows, followed):
+def test_cache_feed_of_a_hybrid_model_lists_only_full_attention_blocks(windows, followed):
     log = CacheLog(8, windows)
     for group in range(len(windows)):
         event = store(str(group) * SIZE, 0)
@@ -83,7 +83,7 @@ def test_block_is_listed_until_its_last_copy_is_removed():
         assert len(msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored) == num_left
 
 
-def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypatch):
+def test_block_hashes_match_golden_values_with_and_without_the_native_core(monkeypatch):
     arguments = ("salt",), [0, 1, 2**32 - 1, 3, 4], 2
     assert hash_blocks(*arguments) == GOLDEN
     monkeypatch.setattr("kvferry.transfer.prefix_hashes._HAS_CORE", False)
@@ -116,7 +116,7 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"
 
 
-async def test_long_turn_is_tokenized_although_its_request_has_ended(monkeypatch, caplog):
+async def test_background_tokenization_of_a_long_turn_finishes_after_its_request_has_ended(monkeypatch, caplog):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     has_ended = asyncio.Event()
     learned = []

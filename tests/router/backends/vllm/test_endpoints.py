@@ -20,7 +20,7 @@ async def test_nested_transfer_params_are_dropped(n):
 
 
 @pytest.mark.parametrize("sampling", [{}, {"max_tokens": 9, "min_tokens": 4, "seed": 1}])
-async def test_token_requests_are_split(sampling):
+async def test_generate_requests_with_token_ids_are_split_between_prefill_and_decode(sampling):
     async with vllm_cluster([{}], [{}]) as router:
         for fields in ({}, {"n": 2}, {"prompt_logprobs": 0}):
             await router.http.post("/inference/v1/generate", json={"token_ids": [1, 2], "sampling_params": sampling | fields})

@@ -44,7 +44,7 @@ async def test_request_id_in_the_body_is_not_overridden():
         assert (asked.body["request_id"], asked.headers.get("x-request-id")) == ("mine", None)
 
 
-async def test_no_connectors_parameters_reach_the_engines():
+async def test_client_supplied_transfer_params_of_any_connector_never_reach_the_engines():
     params = {"ec_transfer_params": PEER, "kv_transfer_params": PEER, "future_transfer_params": PEER}
     body = REQUEST | params | {"vllm_xargs": params, "sampling_params": params | {"extra_args": params}}
     kept = {"tools": [{"properties": {"kv_transfer_params": {}}}]}

@@ -14,7 +14,7 @@ def run(health, count, totals, **confirmed):
     return health.take_failing()
 
 
-def test_a_failing_source_is_suspended_sooner_until_it_recovers():
+def test_prefill_instance_with_failing_handoffs_is_suspended_again_at_once_until_one_succeeds():
     health = HandoffHealth()
     assert run(health, 7, (7, 7), a=True, b=False) == {}
     assert run(health, 1, (8, 8), a=True, b=False) == {"b": 1}
@@ -24,5 +24,5 @@ def test_a_failing_source_is_suspended_sooner_until_it_recovers():
 
 
 @pytest.mark.parametrize(("totals", "has_reports"), [((40, 0), True), ((38, 2), True), ((20, 20), False)])
-def test_missing_reports_alone_suspend_no_source(totals, has_reports):
+def test_missing_handoff_reports_alone_do_not_suspend_a_prefill_instance(totals, has_reports):
     assert run(HandoffHealth(), 20, totals, a=has_reports, b=False) == {}

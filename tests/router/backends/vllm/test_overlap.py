@@ -35,7 +35,7 @@ def test_requests_of_other_routers_make_an_instance_busy():
     assert create_overlap().plan(fleet.place(), "t", 0).awaits_start
 
 
-def test_without_start_reports_only_an_idle_instance_overlaps_until_it_is_asked_again():
+def test_instance_that_cannot_report_prefill_starts_gets_concurrent_dispatch_only_when_idle_until_rechecked():
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     overlap.note_start_unsupported("p0", 0)
@@ -110,7 +110,7 @@ def decide(overlap, *route):
     return overlap.decide(Fleet("p0 d0").place(), "t", 0, Route(*route))
 
 
-def test_a_url_that_balances_over_engines_is_not_trusted_after_a_lucky_streak():
+def test_prefill_url_whose_address_has_changed_gets_no_concurrent_dispatch_after_a_short_stable_run():
     overlap = create_overlap()
     for port in (2, *[1] * 20):
         overlap.note_response("p0", RESPONSE | {"remote_port": port})

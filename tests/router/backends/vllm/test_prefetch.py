@@ -82,7 +82,7 @@ async def wait_for_prompt(fleet, name, namespace=""):
     await eventually(is_in_memory, f"{name} has the prompt in memory")
 
 
-async def test_prefix_is_read_from_disk_while_queued(tmp_path, prefetches):
+async def test_prefix_is_read_from_disk_while_its_request_is_queued(tmp_path, prefetches):
     async with store_fleet(tmp_path, **ONE_AT_A_TIME) as fleet:
         await asyncio.gather(fleet.add("p", disk_dir=tmp_path / "disk", disk_bytes=1 << 20), fleet.add("d", has_store=False))
         await store_and_list(fleet, "p", "acme")
@@ -100,7 +100,7 @@ async def test_prefix_is_read_from_disk_while_queued(tmp_path, prefetches):
         assert [each.namespace for each in prefetches] == ["acme"]
 
 
-async def test_prefix_is_read_from_a_peer_of_another_tp_size_and_attracts_the_request(tmp_path):
+async def test_request_is_routed_to_the_instance_that_prefetched_its_prefix_from_a_peer_of_another_tp_size(tmp_path):
     async with store_fleet(tmp_path, **ONE_AT_A_TIME) as fleet:
         await asyncio.gather(fleet.add("p1"), fleet.add("p2"), fleet.add("d", tp_size=2))
         await store_and_list(fleet, "d")
@@ -117,7 +117,7 @@ async def test_prefix_is_read_from_a_peer_of_another_tp_size_and_attracts_the_re
         assert explained["request"]["routing"]["reason"].startswith("p2 had started to restore the prefix")
 
 
-async def test_joint_placement_prefetches_only_what_it_would_fetch(tmp_path, prefetches):
+async def test_joint_placement_prefetches_from_a_peer_only_if_that_is_faster_than_recomputing(tmp_path, prefetches):
     async with store_fleet(tmp_path, placement=Placement.JOINT, **ONE_AT_A_TIME) as fleet:
         await asyncio.gather(fleet.add("p", tp_size=2), fleet.add("d"))
         await store_and_list(fleet, "d")
@@ -144,7 +144,7 @@ async def test_only_the_head_of_the_queue_is_prefetched(tmp_path, prefetches):
 
 
 @pytest.mark.parametrize("error", [ProtocolError("unknown method"), PeerUnavailableError("down")])
-async def test_a_failing_prefetch_costs_no_request_and_is_not_repeated(tmp_path, prefetches, error, monkeypatch):
+async def test_a_failing_prefetch_fails_no_request_and_is_not_repeated(tmp_path, prefetches, error, monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.vllm.prefetch._PAUSE_SECONDS", 600)
     prefetches.append(error)
     async with store_fleet(tmp_path, **ONE_AT_A_TIME) as fleet:
@@ -158,7 +158,7 @@ async def test_a_failing_prefetch_costs_no_request_and_is_not_repeated(tmp_path,
         assert (await fleet.http.get("/ready")).json()["whole"]
 
 
-async def test_a_restore_shows_in_the_waterfall_and_the_savings(tmp_path):
+async def test_restore_from_a_peer_appears_in_the_request_stages_and_the_cache_savings(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         for name in ("p1", "p2", "d"):
             await fleet.add(name)

@@ -73,7 +73,7 @@ async def test_tokens_after_the_first_take_the_fast_path():
     assert outputs == [(A, False), (B, True), (C, True)]
 
 
-async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
+async def test_payload_that_looks_like_an_http_chunk_does_not_take_the_fast_path():
     inner = frame(B)
     outputs = await relay([frame(A), b"%x\r\n%b" % (len(C + inner), C), inner, b"\r\n", END])
     assert outputs == [(A, False), (C, False), (B, False)]  # Its size is a field without meaning.
@@ -94,7 +94,7 @@ async def test_fast_path_never_delivers_a_chunk_before_an_earlier_queued_one():
     assert b"".join(outputs) == A + B + C
 
 
-async def test_a_chunk_after_the_start_of_its_size_is_not_forwarded():
+async def test_http_chunk_whose_size_line_is_split_across_reads_does_not_take_the_fast_path():
     payload = B + b"\r\n" + b"\n" * (0x100 - 2 - len(C)) + C
     outputs = await relay([frame(A) + b"1", b"%02x\r\n%b\r\n" % (len(B), B), payload[len(B) + 2 :] + b"\r\n", END])
     assert outputs == [(A, False), (B, False), (C, False)]
@@ -106,7 +106,7 @@ async def test_a_lost_connection_raises():
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_any_segmentation_preserves_whole_events(seed):
+async def test_events_are_relayed_whole_however_the_stream_is_split_into_chunks_and_reads(seed):
     def recut(parts):
         whole = b"".join(parts)
         ends = [sum(map(len, parts[:count])) for count in range(len(parts)) if rng.random() < 0.9]
