@@ -28,7 +28,7 @@ def test_invalid_layer_dims_are_rejected(wrong):
         replace(MIXED, **wrong)
 
 
-def test_differences_name_the_layer():
+def test_layout_mismatch_names_the_layer_that_differs():
     [found] = differences(Layout.from_json(MIXED.to_json()), replace(MIXED, layer_dims=(1, 3, 2)))
     assert str(found) == "head_dim: 1 in layer 2 here, 2 in layer 2 there"
 
@@ -50,6 +50,6 @@ def test_only_known_page_formats_are_resharded(packing, extra, fields):
         ("float32, vLLM's, vec, --kv-cache-dtype fp8", "dtype: the default here, --kv-cache-dtype fp8 there", "--kv-cache-dtype"),
     ],
 )
-def test_a_mismatch_names_the_flag_that_differs(theirs, why, flag):
+def test_fingerprint_mismatch_names_the_engine_flag_that_differs(theirs, why, flag):
     found = find_handoff_differences(Fingerprint("m", "1", "float32, vLLM's, vec"), Fingerprint("m", "1", theirs))
     assert ([*map(str, found)], suggest_fix(found, "")) == ([why], f"Use the same {flag} on both sides.")

@@ -34,7 +34,7 @@ def expanded(offsets: np.ndarray, lengths: np.ndarray) -> list[int]:
 
 
 @given(sides(1))
-def test_extents_are_the_bytes_in_order_and_coalesced(example: tuple[list[Side], PagesReady]) -> None:
+def test_extents_list_the_bytes_of_a_page_range_in_order_and_merge_adjacent_ones(example: tuple[list[Side], PagesReady]) -> None:
     [side], span = example
     found = extents(side.layout, side.blocks, span)
     assert expanded(found.offsets, found.lengths) == byte_offsets(side.layout, side.blocks, span)
@@ -44,7 +44,7 @@ def test_extents_are_the_bytes_in_order_and_coalesced(example: tuple[list[Side],
 
 
 @given(sides(2))
-def test_a_plan_pairs_the_bytes_of_both_sides_whatever_their_blocks(example: tuple[list[Side], PagesReady]) -> None:
+def test_plan_maps_each_source_byte_to_its_destination_for_any_block_tables(example: tuple[list[Side], PagesReady]) -> None:
     [src, dst], span = example
     found = plan(src.layout, src.blocks, dst.layout, dst.blocks, span)
     assert expanded(found.src_offsets, found.lengths) == byte_offsets(src.layout, src.blocks, span)
@@ -56,7 +56,7 @@ def test_a_plan_pairs_the_bytes_of_both_sides_whatever_their_blocks(example: tup
 
 
 @given(layouts(), st.data())
-def test_parts_of_a_split_span_cover_it_exactly(layout: Layout, data: st.DataObject) -> None:
+def test_splitting_a_page_range_covers_it_exactly_within_the_size_limit(layout: Layout, data: st.DataObject) -> None:
     span = data.draw(spans(layout.layers, 40))
     most = data.draw(st.integers(1, 4000))
     parts = list(split(layout, span, most))
@@ -93,7 +93,7 @@ def test_parts_of_a_split_span_cover_it_exactly(layout: Layout, data: st.DataObj
         (PagesReady(0, 1, 4, 1), (0, -1)),
     ],
 )
-def test_span_or_block_out_of_range_is_refused(span: PagesReady, blocks: tuple[int, ...]) -> None:
+def test_out_of_bounds_page_range_or_block_is_refused(span: PagesReady, blocks: tuple[int, ...]) -> None:
     table = tuple(BlockId(block) for block in blocks)
     good = tuple(BlockId(block) for block in range(5))
     with pytest.raises(ProtocolError):
@@ -104,7 +104,7 @@ def test_span_or_block_out_of_range_is_refused(span: PagesReady, blocks: tuple[i
         plan(LAYOUT, good, LAYOUT, table, span)
 
 
-def test_only_the_blocks_of_the_span_are_validated() -> None:
+def test_only_the_blocks_of_the_requested_page_range_are_validated() -> None:
     beyond = (BlockId(99), BlockId(1), BlockId(99))
     assert extents(LAYOUT, beyond, PagesReady(0, 1, 4, 4)).offsets[0] == LAYOUT.page_offset(0, 0, BlockId(1))
 
@@ -123,7 +123,7 @@ def test_plan_handles_a_million_pages() -> None:
         assert found.dst_offsets[page] == layout.page_offset(plane // 2, plane % 2, BlockId(int(target[index])))
 
 
-def test_layouts_that_differ_in_kind_name_every_field() -> None:
+def test_layout_mismatch_error_lists_every_incompatible_field() -> None:
     other = replace(LAYOUT, heads=3, dtype=DType.BFLOAT16, block_tokens=7, blocks=1)
     with pytest.raises(LayoutMismatchError) as caught:
         require_compatible(LAYOUT, other, "p@1")
@@ -134,7 +134,7 @@ def test_layouts_that_differ_in_kind_name_every_field() -> None:
     require_compatible(LAYOUT, replace(LAYOUT, block_tokens=7, blocks=1), "p@1")
 
 
-def test_fingerprints_that_differ_name_every_field() -> None:
+def test_fingerprint_mismatch_error_lists_every_differing_field() -> None:
     ours = Fingerprint("m", "1", "float32")
     require_same_fingerprint(ours, replace(ours), "p@1")
     with pytest.raises(FingerprintMismatchError) as caught:

@@ -172,7 +172,9 @@ BASE = Layout(layers=4, tensors=2, heads=2, head_dim=4, dtype=DType.FLOAT16, blo
 @example((of_blocks(3, HND), of_blocks(5, HND), PagesReady(0, 4, 0, 15), None))  # pieces of 3, 2, 1, 3, 1, 2, 3 tokens
 @example((of_blocks(5, HND), of_blocks(3, NHD), PagesReady(1, 2, 1, 13), None))
 @example((of_blocks(4, NHD, (0, 2, 9, 5)), of_blocks(4, HND, (0, 2, 9, 5)), PagesReady(0, 4, 3, 9), 18))  # before some windows
-def test_every_element_lands_in_its_place_and_nothing_else_is_touched(case: tuple[Side, Side, PagesReady, int | None]) -> None:
+def test_plan_copies_every_kv_element_to_its_destination_and_changes_nothing_else(
+    case: tuple[Side, Side, PagesReady, int | None],
+) -> None:
     src, dst, span, tokens = case
     there, here = memories(src.layout, dst.layout)
     found = plan(src.layout, src.blocks, dst.layout, dst.blocks, span, tokens)
@@ -203,7 +205,9 @@ def test_extents_cover_exactly_the_pages_of_a_rank(case: tuple[Side, Side, Pages
 
 
 @given(hand_offs())
-def test_plan_without_a_span_covers_all_that_both_block_tables_hold(case: tuple[Side, Side, PagesReady, int | None]) -> None:
+def test_plan_without_a_page_range_covers_all_that_both_block_tables_hold(
+    case: tuple[Side, Side, PagesReady, int | None],
+) -> None:
     src, dst, _, _ = case
     held = min(len(side.blocks) * side.layout.block_tokens for side in (src, dst))
     whole = plan(src.layout, src.blocks, dst.layout, dst.blocks, PagesReady(0, src.layout.total_layers, 0, held))
@@ -211,7 +215,7 @@ def test_plan_without_a_span_covers_all_that_both_block_tables_hold(case: tuple[
 
 
 @given(hand_offs(), st.data())
-def test_plans_of_a_hand_off_equal_those_made_one_by_one(
+def test_reused_planner_of_a_handoff_gives_the_same_plans_as_planning_from_scratch(
     case: tuple[Side, Side, PagesReady, int | None], data: st.DataObject
 ) -> None:
     src, dst, first, _ = case
@@ -261,7 +265,7 @@ def ranks_of(layout: Layout, ranks: int, copies: int = 1) -> list[Layout]:
     return [replace(layout, tp_rank=rank, tp_size=ranks, head_copies=copies) for rank in range(ranks)]
 
 
-def test_targets_spread_over_the_replicas_of_their_heads() -> None:
+def test_destination_ranks_spread_over_the_source_ranks_that_replicate_their_kv_heads() -> None:
     sources = ranks_of(BASE, 8, copies=4)  # 4 heads
     assert [source_ranks(target, sources) for target in ranks_of(replace(BASE, heads=1), 4)] == [(0,), (1,), (6,), (7,)]
     assert source_ranks(replace(BASE, heads=4), sources) == (0, 4)
@@ -340,7 +344,7 @@ def test_ranks_that_share_nothing_have_an_empty_plan() -> None:
 
 @pytest.mark.parametrize("order", [NHD, HND, FUSED, CROSS_LAYER])
 @pytest.mark.parametrize("block", [6, -1, 2**40, -(2**63)])
-def test_blocks_outside_a_pool_are_refused_in_every_order(order: tuple[Axis, ...], block: int) -> None:
+def test_blocks_outside_a_pool_are_refused_in_every_axis_order(order: tuple[Axis, ...], block: int) -> None:
     layout = replace(BASE, order=order)
     good = (0, 1)
     bad = (0, block)
@@ -358,7 +362,7 @@ def test_blocks_outside_a_sliding_window_are_not_validated() -> None:
         plan(replace(layout, windows=(4, 5, 2, 1)), gone, replace(layout, windows=(4, 5, 2, 1)), gone)
 
 
-def test_a_span_past_the_sequence_is_refused() -> None:
+def test_a_page_range_past_the_sequence_is_refused() -> None:
     table = [BlockId(0), BlockId(1)]
     plan(BASE, table, BASE, table, PagesReady(0, 1, 0, 7), tokens=7)
     with pytest.raises(ProtocolError):

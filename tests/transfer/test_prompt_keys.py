@@ -31,7 +31,7 @@ def test_keys_do_not_depend_on_earlier_prompts(prompts):
 
 
 @pytest.mark.parametrize("tokens", [[7, 1], (7, 1), array("i", [7, 1]), array("q", [7, 1]), memoryview(array("I", [7, 1]))])
-def test_every_container_of_tokens_is_packed_alike(tokens):
+def test_tokens_pack_to_the_same_bytes_from_any_container_type(tokens):
     assert pack_tokens(tokens).tobytes() == b"\7\0\0\0\1\0\0\0"
 
 

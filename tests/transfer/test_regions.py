@@ -86,7 +86,7 @@ def test_handshake_response_shares_only_readable_regions(regions: Regions, arena
     assert memory[3] == 0
 
 
-def test_deregistered_region_keeps_its_number_and_is_empty(regions: Regions, arena: SharedArena) -> None:
+def test_deregistered_region_keeps_its_index_and_is_advertised_with_size_zero(regions: Regions, arena: SharedArena) -> None:
     regions.register(arena.bytes, arena.fd)
     other = np.zeros(10, dtype=np.uint8)
     regions.register(other)
@@ -98,7 +98,7 @@ def test_deregistered_region_keeps_its_number_and_is_empty(regions: Regions, are
     assert peer_memories(near, [], 5, readable_only=False)[0] == (2, -1, 0, 0, 0, False)
 
 
-def test_regions_are_bounded(regions: Regions) -> None:
+def test_registering_more_than_the_maximum_number_of_regions_is_refused(regions: Regions) -> None:
     memory = np.zeros(1, dtype=np.uint8)
     for _ in range(MAX_REGIONS):
         regions.register(memory)

@@ -46,7 +46,7 @@ def test_frozen_peers_leave_threads_for_the_others(run_seed):
     wait_until(lambda: not count_named("under test"))
 
 
-def test_work_can_be_cancelled_until_it_is_due():
+def test_delayed_setup_task_can_be_cancelled_before_it_starts():
     threads = _SetUpThreads("under test", 2)
     late = threads.submit("peer", pytest.fail, delay=0.2)
     assert late.cancel()

@@ -168,7 +168,9 @@ def test_every_byte_arrives_in_its_place_and_nowhere_else(
 
 
 @pytest.mark.parametrize("orders", [(CROSS_LAYER, CROSS_LAYER), (CROSS_LAYER, NHD), (NHD, CROSS_LAYER)])
-def test_a_grant_can_be_sent_in_chunks_with_placeholders(rig: Rig, path: Path, orders: tuple[Any, Any]) -> None:
+def test_handoff_can_be_sent_in_chunks_whose_block_tables_pad_the_blocks_already_sent(
+    rig: Rig, path: Path, orders: tuple[Any, Any]
+) -> None:
     target = rig.target(replace(LARGE, order=orders[1]))
     source = rig.source(POLICIES[path], replace(LARGE, order=orders[0]))
     grant = target.gate.open(203)
@@ -183,7 +185,7 @@ def test_a_grant_can_be_sent_in_chunks_with_placeholders(rig: Rig, path: Path, o
 
 
 @pytest.mark.parametrize("table", [(-1, -1, -1, 1), (999, 999, 999, 1), (0, 999, 0, 1), (0, 0, 0, 999)])
-def test_a_ticket_cannot_hide_an_invalid_block_among_placeholders(rig: Rig, table: tuple[Any, ...]) -> None:
+def test_out_of_range_destination_block_is_refused_even_in_a_padded_block_table(rig: Rig, table: tuple[Any, ...]) -> None:
     target = rig.target()
     source = rig.source(POLICIES[Path.SHM])
     grant = target.gate.open(4 * LAYOUT.block_tokens, 3 * LAYOUT.block_tokens)
@@ -191,7 +193,7 @@ def test_a_ticket_cannot_hide_an_invalid_block_among_placeholders(rig: Rig, tabl
         source.engine.open(target.ticket(replace(grant, blocks=table)), source.blocks(grant.tokens), PATIENCE)
 
 
-def test_try_open_uses_only_a_live_link(rig: Rig, path: Path) -> None:
+def test_try_open_starts_a_handoff_only_if_the_peer_is_already_connected(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     first = target.gate.open(40)
@@ -211,7 +213,7 @@ def test_try_open_uses_only_a_live_link(rig: Rig, path: Path) -> None:
 
 
 @pytest.mark.parametrize(("from_tokens", "to_tokens"), [(16, 32), (32, 16), (16, 16), (5, 7)])
-def test_block_sizes_may_differ(rig: Rig, path: Path, from_tokens: int, to_tokens: int) -> None:
+def test_handoff_works_between_different_block_sizes(rig: Rig, path: Path, from_tokens: int, to_tokens: int) -> None:
     target = rig.target(replace(LAYOUT, block_tokens=to_tokens))
     source = rig.source(POLICIES[path], replace(LAYOUT, block_tokens=from_tokens))
     for tokens in (1, 15, 16, 17, 31, 32, 33, 100):
@@ -325,7 +327,9 @@ def test_full_queue_accepts_no_pages_until_there_is_room(rig: Rig, path: Path) -
     assert target.digest(ticket) == digest(source.pages(blocks, 1500))
 
 
-def test_frames_stay_small_whatever_is_announced(rig: Rig, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_page_range_is_split_into_frames_within_the_size_limit(
+    rig: Rig, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvferry.transfer.send.frame_size.MAX_SCALE", 1)
     target = rig.target(LARGE)
     source = rig.source(POLICIES[path], LARGE)
@@ -371,7 +375,7 @@ def test_pages_outside_the_grant_are_refused_and_harm_nothing(rig: Rig, path: Pa
         handoff.ready(PagesReady(0, 1, 8, 1))
 
 
-def test_abort_notifies_the_peer_and_spares_the_connection(rig: Rig, path: Path) -> None:
+def test_abort_notifies_the_peer_and_keeps_the_connection_open(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
@@ -413,7 +417,9 @@ def test_abort_completes_only_once_the_pages_are_no_longer_read(rig: Rig, path: 
         assert target.free()
 
 
-def test_abort_in_flight_leaves_all_pages_intact_or_none_counted(rig: Rig, path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_handoff_aborted_in_flight_either_completes_intact_or_fails_its_grant(
+    rig: Rig, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "kvferry.transfer.send.link")
     clock = ManualClock()
     target = rig.target(LARGE, clock=clock)
@@ -540,7 +546,7 @@ def test_expired_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
     target.gate.wait_all_free()
 
 
-def test_a_write_that_ends_after_the_deadline_does_not_count(rig: Rig, path: Path) -> None:
+def test_a_write_that_ends_after_the_deadline_fails_the_grant(rig: Rig, path: Path) -> None:
     """Here nobody swept the grant in time: its window was open, and its arrival comes too late."""
     clock = ManualClock()
     target = rig.target(clock=clock)
@@ -630,7 +636,7 @@ def test_restarted_peer_refuses_a_ticket_of_its_previous_incarnation(rig: Rig, p
     hand_over(source, second, fresh, spans_by_layer(fresh, LAYOUT.layers))
 
 
-def test_unreachable_peer_is_named_with_its_address(rig: Rig, path: Path) -> None:
+def test_error_for_an_unreachable_peer_includes_its_address(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
@@ -772,7 +778,7 @@ def test_any_number_of_streams_carries_a_hand_off(rig: Rig, proxied: tuple[Targe
     assert proxy.sources == ["127.0.0.1", "127.0.0.2", "127.0.0.1", "127.0.0.2", "127.0.0.1"][:streams]
 
 
-def test_source_address_that_is_not_local_is_named(rig: Rig) -> None:
+def test_connect_error_names_a_source_address_that_is_not_local(rig: Rig) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.TCP, tcp=TcpOptions(sources=("192.0.2.1",)))
     grant = target.gate.open(20)
@@ -846,7 +852,7 @@ def test_the_link_that_was_idle_longest_makes_room_for_another_peer(
 # Which path
 
 
-def test_auto_takes_shared_memory_on_one_machine_and_tcp_between_machines(rig: Rig) -> None:
+def test_auto_path_uses_shared_memory_on_one_machine_and_tcp_between_machines(rig: Rig) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.AUTO)
     near = target.gate.open(20)
@@ -859,14 +865,14 @@ def test_auto_takes_shared_memory_on_one_machine_and_tcp_between_machines(rig: R
 
 
 @pytest.mark.parametrize(("policy", "path"), [("prefer=tcp", Path.TCP), ("allow=tcp", Path.TCP), ("allow=shm,tcp", Path.SHM)])
-def test_path_policy_decides_the_path(rig: Rig, policy: str, path: Path) -> None:
+def test_handoff_uses_the_transport_that_the_path_policy_selects(rig: Rig, policy: str, path: Path) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.parse(policy))
     grant = target.gate.open(20)
     assert source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE).path is path
 
 
-def test_a_required_path_refuses_instead_of_taking_another(rig: Rig) -> None:
+def test_handoff_fails_if_its_required_transport_is_unavailable(rig: Rig) -> None:
     target = rig.target()
     grant = target.gate.open(20)
     apart = replace(target, endpoint=replace(target.endpoint, unix=str(rig.directory / "not there")))
@@ -875,7 +881,7 @@ def test_a_required_path_refuses_instead_of_taking_another(rig: Rig) -> None:
         source.engine.open(apart.ticket(grant), source.blocks(20), PATIENCE)
 
 
-def test_auto_says_so_when_shared_memory_fails_on_one_machine(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+def test_auto_path_warns_and_uses_tcp_when_shared_memory_fails_on_one_machine(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.AUTO)
     apart = replace(target, endpoint=replace(target.endpoint, unix=str(rig.directory / "not there")))

@@ -71,7 +71,7 @@ def test_intact_pages_complete_the_grant(path: Path, rig: Rig, every: int, limit
 
 
 @pytest.mark.parametrize("every", [1, 3])
-def test_narrowed_tickets_deliver_the_checksums_of_the_whole_grant(path: Path, rig: Rig, every: int) -> None:
+def test_grant_sent_as_several_partial_handoffs_passes_checksum_verification(path: Path, rig: Rig, every: int) -> None:
     layout = replace(LAYOUT, order=CROSS_LAYER)
     target = rig.target(layout)
     source = rig.source(POLICIES[path], layout)
@@ -106,7 +106,7 @@ def test_checksums_of_chunks_may_be_repeated_and_reordered(rig: Rig, every: int,
     target.gate.wait_complete(grant)
 
 
-def test_a_target_of_an_earlier_version_gets_checksums_without_a_position(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receiver_of_an_earlier_version_gets_checksums_in_the_old_frame_format(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.transfer.receive.inbound.Welcome", lambda *fields, **_: Welcome(*fields[:3]))
     monkeypatch.delitem(wire._MAX_BODY, wire._FrameType.CHECKSUMS_AT)
     target = rig.target()

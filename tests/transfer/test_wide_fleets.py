@@ -28,7 +28,7 @@ MAX_SPARE_WINDOWS_PER_RANK = 1024
     ("path", "num_decode_ranks"),
     [pytest.param(Path.TCP, 144, marks=pytest.mark.extended), (Path.TCP, 8), (Path.SHM, 8), (Path.RDMA, 8)],
 )
-def test_ep32_to_ep144_stays_within_64_threads_per_sidecar(tmp_path, path, num_decode_ranks):
+def test_sending_from_32_to_144_ranks_needs_at_most_64_threads_per_sidecar(tmp_path, path, num_decode_ranks):
     """Each process has all links of one sidecar, and the far ends of the other's. Rings make the full width costly in memory."""
     if path is Path.RDMA and VerbsLink is None:
         pytest.skip("the core has no RDMA support")

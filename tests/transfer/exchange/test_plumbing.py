@@ -22,7 +22,7 @@ NODE = NodeAddress("d", "0")
 REPORT = HandoffReport("r", NODE, NODE, Path.TCP, 16, 10**9, 1, 1.0, 0.001)
 
 
-def test_offer_revocation_is_visible_through_another_memory_mapping():
+def test_revocation_by_a_rank_is_visible_in_the_sidecars_mapping_of_the_revocation_file():
     rank = Marks()
     sidecar = Marks(os.dup(rank.fd))
     rank.revoke(7)
@@ -39,7 +39,7 @@ def test_revocation_file_that_can_be_truncated_is_refused():
             Marks(file.fileno())
 
 
-async def test_the_ranks_of_a_request_share_a_log_line_unless_they_fail(caplog):
+async def test_successful_transfers_of_a_request_share_a_log_line_and_a_failed_one_gets_its_own(caplog):
     caplog.set_level(logging.INFO)
     log = HandoffLog()
     log.add(REPORT, None)
@@ -67,7 +67,7 @@ async def test_message_delayed_for_batching_arrives_even_if_no_other_follows(has
         channel.close()
 
 
-def test_rank_is_told_of_progress_every_half_segment_but_not_after_a_failure():
+def test_receive_progress_is_reported_to_the_rank_at_intervals_and_stops_after_a_cancel():
     table = FillTable()
     request = m.Request("r", block_tokens=4, segment_blocks=4)
     table.handle(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
@@ -78,7 +78,7 @@ def test_rank_is_told_of_progress_every_half_segment_but_not_after_a_failure():
     assert table.handle(m.Arrived(1, 60), 0.0) == []
 
 
-def test_only_offer_messages_are_deferred_until_the_ranks_next_write():
+def test_outbox_delays_offer_messages_until_another_kind_of_message_is_sent():
     class Link:
         def send(self, messages):
             writes.append(messages)

@@ -110,7 +110,7 @@ ENDINGS = pytest.mark.parametrize(
 )
 
 
-def test_grant_completes_once_all_pages_have_arrived_and_its_window_has_quiesced() -> None:
+def test_grant_completes_once_all_pages_have_arrived_and_its_write_window_has_quiesced() -> None:
     it = Opened()
     assert it.commands == [OpenWindow(it.grant)]
     it.arrive(replace(WHOLE, first_layer=1, layers=1), now=40.0)
@@ -129,7 +129,7 @@ def test_grant_completes_once_all_pages_have_arrived_and_its_window_has_quiesced
     assert len(it.commands) == 3
 
 
-def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_window() -> None:
+def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_write_window() -> None:
     it = Opened(grant_of(tokens=12, cached=12))
     assert it.commands == [Completed(it.grant)]
     assert it.state() is GrantState.COMPLETE
@@ -138,7 +138,7 @@ def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_window() 
 
 
 @ENDINGS
-def test_blocks_of_an_ended_grant_are_held_until_its_window_has_quiesced(ending: Callable[[Opened], None]) -> None:
+def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(ending: Callable[[Opened], None]) -> None:
     it = Opened()
     it.arrive(replace(WHOLE, layers=1))
     ending(it)
@@ -158,7 +158,7 @@ def test_blocks_of_an_ended_grant_are_held_until_its_window_has_quiesced(ending:
 
 
 @ENDINGS
-def test_window_closes_once_even_if_its_grant_ends_while_it_is_closing(ending: Callable[[Opened], None]) -> None:
+def test_write_window_closes_once_even_if_its_grant_ends_while_it_is_closing(ending: Callable[[Opened], None]) -> None:
     it = Opened()
     it.arrive(WHOLE)
     if ending is Opened.peer_failed:
@@ -173,7 +173,7 @@ def test_window_closes_once_even_if_its_grant_ends_while_it_is_closing(ending: C
     assert it.kinds == [OpenWindow, CloseWindow, Failed, FreeBlocks]
 
 
-def test_a_write_that_arrives_late_does_not_count() -> None:
+def test_write_that_arrives_after_the_deadline_fails_the_grant() -> None:
     it = Opened()
     it.arrive(WHOLE, now=100.0)
     assert it.kinds == [OpenWindow, Failed, CloseWindow]
@@ -244,7 +244,7 @@ def test_pages_with_wrong_checksums_never_complete() -> None:
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(100.0)])
-def test_a_grant_that_ends_while_it_is_checked_frees_its_blocks_at_once(end: Callable[[Opened], None]) -> None:
+def test_a_grant_that_ends_during_checksum_verification_frees_its_blocks_at_once(end: Callable[[Opened], None]) -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12)
@@ -303,7 +303,7 @@ def test_checksums_for_blocks_that_are_not_checked_fail_the_grant(first_block: i
     assert isinstance(failed.error, ProtocolError)
 
 
-def test_checksums_after_the_deadline_do_not_count() -> None:
+def test_checksums_that_arrive_after_the_deadline_fail_the_grant() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12, now=100.0)
@@ -327,7 +327,7 @@ def test_grant_stops_waiting_for_checksums_from_a_writer_without_support(told: t
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
-def test_only_a_closed_window_can_quiesce(end: Callable[[Opened], None]) -> None:
+def test_only_a_closed_write_window_can_quiesce(end: Callable[[Opened], None]) -> None:
     it = Opened()
     with pytest.raises(InternalError, match="QUIESCED in state GRANTED"):
         it.quiet()
@@ -459,7 +459,7 @@ def test_cached_blocks_are_shared_between_grants() -> None:
     assert it.table.next_deadline() == 50.0
 
 
-def test_an_ended_grant_never_hides_an_expired_one() -> None:
+def test_deadline_of_an_ended_grant_does_not_affect_the_expiry_of_other_grants() -> None:
     it = Opened(deadline=10.0)
     other = grant_of(2, blocks=(5, 3, 4))
     it.table.open(other, OwnerId("other"), 20.0)
@@ -483,7 +483,7 @@ def test_state_of_ended_grants_is_bounded() -> None:
         table.check_invariants()
 
 
-def test_no_state_or_event_is_missing_from_the_table() -> None:
+def test_transition_table_covers_every_grant_state_and_event() -> None:
     assert {state for state, _ in TRANSITIONS} == set(GrantState) - {GrantState.GONE}
     assert {event for _, event in TRANSITIONS} == set(GrantEvent)
     assert set(TRANSITIONS.values()) == set(GrantState)

@@ -41,7 +41,9 @@ def ends(draw: st.DrawFn) -> tuple[Side, Side, Grant]:
 
 
 @given(ends=ends(), data=st.data())
-def test_both_ends_have_equal_sums_until_a_checked_byte_changes(ends: tuple[Side, Side, Grant], data: st.DataObject) -> None:
+def test_sender_and_receiver_checksums_match_until_a_checked_byte_changes(
+    ends: tuple[Side, Side, Grant], data: st.DataObject
+) -> None:
     source, target, grant = ends
     random = np.random.default_rng(0)
     ours, theirs = (random.integers(0, 256, side.layout.pool_bytes, dtype=np.uint8) for side in (source, target))

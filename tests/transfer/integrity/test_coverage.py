@@ -31,7 +31,9 @@ def test_duplicate_pages_are_refused(offered: list[PagesReady]) -> None:
 
 
 @given(st.lists(spans(4, 4), max_size=30), st.integers(0, 3), st.integers(1, 4))
-def test_layers_complete_in_order(offered: list[PagesReady], first: int, count: int) -> None:
+def test_layer_counts_as_complete_only_if_all_earlier_layers_are_complete(
+    offered: list[PagesReady], first: int, count: int
+) -> None:
     coverage = Coverage(4)
     taken = set[tuple[int, int]]()
     wanted = range(first, min(first + count, 4))
@@ -44,7 +46,7 @@ def test_layers_complete_in_order(offered: list[PagesReady], first: int, count: 
 
 
 @given(st.permutations(range(30)))
-def test_single_tokens_in_any_order_end_as_one_interval(order: list[int]) -> None:
+def test_tokens_received_one_by_one_in_any_order_merge_into_one_interval(order: list[int]) -> None:
     coverage = Coverage(2)
     for token in order:
         coverage.claim(PagesReady(0, 2, token, 1))

@@ -131,7 +131,7 @@ def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk):
 
 
 @pytest.mark.parametrize("num_steps", [1, 7, 80])
-def test_incremental_checksums_may_pause_anywhere_in_uneven_extents(num_steps):
+def test_incremental_checksums_of_uneven_extents_equal_those_computed_at_once(num_steps):
     rng = np.random.default_rng(num_steps)
     memory = rng.integers(0, 256, 1 << 20, np.uint8)
     ranges = rng.integers(0, 1 << 19, 200), rng.choice([0, 1, 8192, 200_000], 200), np.array([0, 1, 9, 26, 200])

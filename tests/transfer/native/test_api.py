@@ -70,7 +70,7 @@ def test_requesting_the_fallback_overrides_requiring_the_core() -> None:
     assert done.stdout == "python twin (KVFERRY_NATIVE=off)\n", done
 
 
-def test_reports_name_the_fallback_in_plain_words() -> None:
+def test_transfer_report_says_that_the_pure_python_fallback_is_in_use_and_why() -> None:
     done = imported("from kvferry.transfer.transports.native_link import slowness; print(slowness('tcp'))", KVFERRY_NATIVE="off")
     assert done.stdout == "pure-Python fallback (KVFERRY_NATIVE=off), tcp\n", done
 
@@ -115,14 +115,14 @@ def parameters(thing: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["copy", "checksums", "create_ring", "create_doorbell"])
-def test_functions_have_the_same_parameters(core: ModuleType, name: str) -> None:
+def test_native_and_pure_python_functions_have_the_same_parameters(core: ModuleType, name: str) -> None:
     if name == "checksums" and not hasattr(core, name):
         pytest.skip("the core was built without xxhash.h")
     assert parameters(getattr(core, name)) == parameters(getattr(fallback, name))
 
 
 @pytest.mark.parametrize("name", ["Doorbell", "Endpoint", "Link"])
-def test_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
+def test_native_and_pure_python_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
     ours = public(getattr(fallback, name))
     theirs = public(getattr(core, name))
     assert set(theirs) == set(ours)
@@ -134,5 +134,5 @@ def test_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["Doorbell", "Endpoint"])
-def test_constructors_have_the_same_parameters(core: ModuleType, name: str) -> None:
+def test_native_and_pure_python_constructors_have_the_same_parameters(core: ModuleType, name: str) -> None:
     assert parameters(getattr(core, name).__init__) == parameters(getattr(fallback, name).__init__)

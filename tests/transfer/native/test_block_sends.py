@@ -82,7 +82,7 @@ def check_delivery(source, target, transfer):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_random_transfers_end_once_and_faults_spare_the_others(rig, policy, seed, monkeypatch):
+def test_each_random_transfer_ends_exactly_once_and_its_faults_do_not_affect_others(rig, policy, seed, monkeypatch):
     draw = random.Random(seed)
     for limit in draw.sample(["_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"], draw.randrange(3)):
         monkeypatch.setattr(checksummer, limit, 0)
@@ -121,7 +121,7 @@ def test_random_transfers_end_once_and_faults_spare_the_others(rig, policy, seed
 
 
 @pytest.mark.parametrize("event", ["abort", "timeout", "death", "shutdown"])
-def test_a_send_to_a_frozen_peer_waits_for_the_event_that_fails_it(rig, policy, event):
+def test_send_to_a_frozen_peer_fails_on_abort_timeout_peer_death_or_shutdown(rig, policy, event):
     source = rig.source(policy)
     target = rig.child_target()
     source.engine.connect(ticket := target.ticket(4 * SIZE))
@@ -141,7 +141,7 @@ def test_a_send_to_a_frozen_peer_waits_for_the_event_that_fails_it(rig, policy, 
     target.kill()
 
 
-def test_an_abort_while_the_checksums_are_finished_fails_both_sides(rig, policy, monkeypatch):
+def test_abort_during_the_final_checksum_step_fails_sender_and_receiver(rig, policy, monkeypatch):
     source = rig.source(policy)
     target = rig.target()
     started = Future()
@@ -156,7 +156,7 @@ def test_an_abort_while_the_checksums_are_finished_fails_both_sides(rig, policy,
 
 
 @pytest.mark.parametrize("order", [LAYOUT.order, CROSS_LAYER, FUSED])
-def test_a_window_admits_exactly_the_uncached_blocks_of_its_grant(rig, order):
+def test_write_window_accepts_exactly_the_uncached_blocks_of_its_grant(rig, order):
     layout = replace(LAYOUT, order=order)
     source = rig.source(POLICIES[Path.SHM], layout)
     target = rig.target(layout)
@@ -171,7 +171,7 @@ def test_a_window_admits_exactly_the_uncached_blocks_of_its_grant(rig, order):
 
 
 @pytest.mark.parametrize("table", [(0,), (0, -1), (0, LAYOUT.blocks), (0, 1 << 64), (0, 1.0), (0, None), "ab"])
-def test_invalid_tables_send_nothing(rig, table):
+def test_invalid_block_tables_send_nothing(rig, table):
     source = rig.source(POLICIES[Path.SHM])
     target = rig.target()
     grant = target.gate.open(2 * SIZE)

@@ -28,7 +28,7 @@ def import_native(*, hide_core=False, **variables):
 
 
 @pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", True), (" ", True), ("auto", True)])
-def test_native_variable_accepts_ordinary_spellings(text, expected):
+def test_kvferry_native_environment_variable_accepts_ordinary_spellings(text, expected):
     assert native_allowed({"KVFERRY_NATIVE": text}) is expected
 
 

@@ -48,7 +48,7 @@ class TestCopy:
     @pytest.mark.parametrize(
         ("to", "of", "length"), [(SIZE, 0, 1), (0, SIZE - 1, 2), (0, 0, SIZE + 1), ((1 << 64) - 1, 0, 2), (0, (1 << 64) - 8, 8)]
     )
-    def test_out_of_bounds_copies_nothing(self, name: str, to: int, of: int, length: int) -> None:
+    def test_copy_with_an_out_of_bounds_extent_copies_nothing(self, name: str, to: int, of: int, length: int) -> None:
         module = implementation(name)
         dst = np.zeros(SIZE, dtype=np.uint8)
         src = np.ones(SIZE, dtype=np.uint8)

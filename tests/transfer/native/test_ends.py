@@ -193,7 +193,7 @@ class TestDeadline:
         assert 0.25 < time.monotonic() - begun < PATIENCE / 2
         assert pair.results[1][1] == 0
 
-    def test_expired_deadline_spares_the_link(self, pair: Pair) -> None:
+    def test_link_stays_usable_after_a_batch_with_an_expired_deadline(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10], seconds=-1) in (Status.DEADLINE, Status.OK)
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
@@ -512,7 +512,7 @@ class TestStreams:
         with near, far, pytest.raises(ValueError, match=r"."):
             pair.target.endpoint.serve_tcp(pair.served, far.fileno())
 
-    def test_slices_count_once_however_often_streams_break(self, make_pair: MakePair) -> None:
+    def test_retransmitted_batch_arrives_intact_and_once_however_often_streams_break(self, make_pair: MakePair) -> None:
         """Each slice is counted once, however often it is retransmitted."""
         pair = make_pair(32 * MIB, streams=2)
         fill(pair.initiator.memory, 1)
@@ -533,7 +533,7 @@ class TestStreams:
             np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
 
-    def test_link_statistics_add_up(self, make_pair: MakePair) -> None:
+    def test_per_stream_statistics_account_for_all_bytes_sent(self, make_pair: MakePair) -> None:
         pair = make_pair(32 * MIB, streams=2)
         pair.target.open(1)
         offsets, lengths = pages_of(32 * MIB)

@@ -23,7 +23,7 @@ def draw_ranges(rng):
     return [np.array(each, np.uint64) for each in (offsets, lengths, ends)]
 
 
-def test_core_hashers_may_be_finished_or_dropped_at_any_point():
+def test_core_checksums_stay_correct_when_background_hashers_are_finished_early_or_dropped():
     rng = random.Random(0)
     pending = []
     with closing(core.HashWorkers(MEMORY)) as workers, closing(core.HashWorkers(MEMORY)) as others:
@@ -38,7 +38,7 @@ def test_core_hashers_may_be_finished_or_dropped_at_any_point():
                     assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
 
 
-def test_core_workers_read_neither_later_steps_nor_after_close():
+def test_core_hash_workers_read_only_the_requested_bytes_and_nothing_after_close():
     memory = MEMORY.copy()
     ranges = [np.array([each], np.uint64) for each in (0, len(MEMORY), 1)]
     memory[1 << 20 :], hasher, workers = 0, core.Hasher(*ranges), core.HashWorkers(memory)
@@ -54,7 +54,7 @@ def test_core_workers_read_neither_later_steps_nor_after_close():
     assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
 
 
-def test_core_workers_refuse_ranges_outside_their_memory():
+def test_core_hash_workers_refuse_ranges_outside_their_memory():
     hasher = core.Hasher(*(np.array([each], np.uint64) for each in (1, len(MEMORY), 1)))
     with closing(core.HashWorkers(MEMORY)) as workers, pytest.raises(ValueError, match="within the buffer"):
         workers.start(hasher, 1, 1)

@@ -140,7 +140,7 @@ def test_oversized_control_message_ends_the_link(side: Side, raw: RawInitiator, 
     ended(side, raw)
 
 
-def test_slices_with_different_counts_end_the_link(side: Side, raw: RawInitiator) -> None:
+def test_slices_that_disagree_on_their_batchs_slice_count_end_the_link(side: Side, raw: RawInitiator) -> None:
     raw.write(1, [(0, INSIDE[0], 10)], slice=0, slices=3)
     assert raw.answer()[1] == Status.OK
     raw.write(1, [(0, INSIDE[0], 10)], slice=1, slices=4)
@@ -161,7 +161,7 @@ def test_duplicate_slice_is_counted_once(side: Side, raw: RawInitiator) -> None:
 
 
 @pytest.mark.parametrize("path", ["tcp"])
-def test_retransmitted_slice_is_not_overwritten_by_its_first_stream(side: Side, raw: RawInitiator) -> None:
+def test_late_bytes_on_a_failed_stream_do_not_overwrite_the_retransmitted_data(side: Side, raw: RawInitiator) -> None:
     """The initiator knows that the first stream has failed, but the target does not know yet."""
     begin = INSIDE[0]
     length = 1000
@@ -265,7 +265,7 @@ class TestStreams:
         raw.hang_up()
         ended(side, raw, Status.PEER_LOST)
 
-    def test_frame_that_starts_right_after_another_may_arrive_slowly(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_partly_received_frame_does_not_delay_the_ack_of_the_previous_frame(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         begin, length = INSIDE
         sizes = {1: 100, 2: length - 100}
@@ -293,7 +293,9 @@ class TestStreams:
         assert EndpointEvent(*event).kind == EventKind.ARRIVED
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
 
-    def test_retransmitted_batch_is_recognized_until_its_slot_is_reused(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_batch_retransmitted_after_thousands_of_others_is_acknowledged_but_not_reported_twice(
+        self, side: Side, make_raw: MakeRaw
+    ) -> None:
         """The ACK was lost on a stream that was slow to fail, while other streams carried thousands of batches."""
         raw = make_raw()
         begin = INSIDE[0]

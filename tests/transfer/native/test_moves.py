@@ -78,7 +78,7 @@ class TestMoves:
     def test_adjacent_extents_are_transferred(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
-    def test_extents_are_repeated_at_each_step_offset(self, filled: Pair, verb: Verb) -> None:
+    def test_strided_batch_copies_its_extents_at_each_base_offset(self, filled: Pair, verb: Verb) -> None:
         near = [100, 5000, 70_000]
         far = [40_000, 0, 90_000]
         rows = [(n + 10, f + 900, 300) for n, f in zip(near, far, strict=True)] + [
@@ -115,7 +115,7 @@ class TestMoves:
 
 
 @pytest.mark.parametrize("verb", Verb)
-def test_extent_of_many_slices_is_transferred(make_pair: MakePair, verb: Verb) -> None:
+def test_single_extent_of_several_megabytes_is_transferred_intact(make_pair: MakePair, verb: Verb) -> None:
     pair = make_pair(5 << 20)
     fill(pair.initiator.memory, 1)
     fill(pair.target.memory, 2)
@@ -284,7 +284,7 @@ def test_no_class_of_traffic_is_starved(make_pair: MakePair, traffic: TrafficNum
 
 
 @pytest.mark.parametrize("traffic", [0, 1, 2])
-def test_every_class_of_traffic_moves_beside_the_others(make_pair: MakePair, traffic: int) -> None:
+def test_batch_of_any_traffic_class_completes_beside_a_large_batch(make_pair: MakePair, traffic: int) -> None:
     pair = make_pair(32 << 20)
     pair.target.open(1)
     pair.initiator.memory[:] = 9

@@ -81,7 +81,7 @@ def test_core_posts_every_page_and_reports_its_arrival(connect):
     assert rig.provider.posted_bytes == 48 << 20
 
 
-def test_core_makes_grants_wait_for_memory_windows_but_not_for_those_of_one_frozen_peer(connect):
+def test_core_waits_for_free_memory_windows_and_a_frozen_peer_cannot_take_them_all(connect):
     rig = connect(on_device=False)
     pages = np.arange(256, dtype=np.uint64) * 4096
     windows = itertools.count(1)
@@ -119,7 +119,7 @@ def test_window_on_device_memory_quiesces_only_once_the_sender_has_released_it(c
     assert rig.write(1, LAYERS[:-1])[0] is Status.STALE_WINDOW
 
 
-def test_piece_without_a_key_cannot_be_written(connect):
+def test_write_to_gpu_memory_without_a_remote_key_is_refused(connect):
     rig = connect(on_device=True)
     rig.open_window(1)
     assert rig.write(1, LAYERS[-1:])[0] is Status.OUTSIDE_WINDOW
@@ -139,7 +139,7 @@ def test_tcp_link_cannot_write_device_memory(connect):
 
 
 @pytest.mark.parametrize("num_rails", [1, 2, 3])
-def test_core_reports_interleaved_batches_of_any_size(connect, num_rails):
+def test_core_reports_completion_and_arrival_of_interleaved_batches_of_any_size(connect, num_rails):
     rig = connect(on_device=False)
     rng = random.Random(num_rails)
     windows = itertools.count(1)
@@ -162,7 +162,7 @@ def test_core_reports_interleaved_batches_of_any_size(connect, num_rails):
         assert all(map(rig.target.close_window, sizes))
 
 
-def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
+def test_core_reports_arrival_promptly_if_the_last_slices_of_a_batch_all_take_another_rail(connect):
     """The first slice is large, so the two small ones after it take the other rail. An unwoken rail sleeps 0.25 s."""
     rig = connect(on_device=False)
     num_late = 0
@@ -179,7 +179,7 @@ def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
 
 
 @pytest.mark.parametrize("ending", ["return", "raise", "wait", "cancel", "close"])
-def test_core_starts_batched_writes_and_notes_however_their_caller_ends(connect, ending):
+def test_core_posts_deferred_writes_and_control_messages_however_the_batching_call_ends(connect, ending):
     rig = connect(on_device=False)
     links = [rig.connect(1) for _ in range(8)]
     completions = []

@@ -59,7 +59,7 @@ class TestSubmit:
         assert pair.move(verb, [0, 0], [0, 0], [10, 0]) is Status.OK
         self.still_works(pair)
 
-    def test_sources_may_overlap(self, pair: Pair) -> None:
+    def test_write_with_overlapping_source_extents_succeeds(self, pair: Pair) -> None:
         pair.target.open(1)
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0, 3], [0, 100], [50, 50]) is Status.OK
@@ -279,7 +279,7 @@ class TestWindows:
             endpoint.close_window(1)
         side.open(1)
 
-    def test_a_window_of_a_few_pages_far_apart_is_small(self, module: Any) -> None:
+    def test_write_window_over_a_few_distant_pages_uses_little_memory(self, module: Any) -> None:
         """One page is partly filled, which shrinks the common granule to a single token's row."""
         size = 64 << 30
         count = 400

@@ -19,7 +19,7 @@ def implementations(request):
 
 
 @pytest.mark.parametrize("unit", [3, 256], ids=["runs", "bitmap"])
-def test_strided_window_admits_exactly_its_bytes(make_pair, unit):
+def test_strided_write_window_accepts_exactly_its_bytes(make_pair, unit):
     pair = make_pair(1 << 16)
     for window, pages in enumerate([(0, 3), (1, 2), (2, 3, 5), (0, 1, 2, 3)], 1):
         extents = words(*pages) * unit, words(*[unit] * len(pages))
@@ -56,7 +56,7 @@ def test_frames_of_one_window_arrive_in_order(make_pair):
 
 @pytest.mark.skipif(not hasattr(core, "plan_key_ranges"), reason="the core has no RDMA support")
 @pytest.mark.parametrize(("num_blocks", "num_granted"), [(8, 8), (1000, 2), (1000, 20), (180_000, 300), (400_000, 50)])
-def test_core_binds_strided_windows_as_tightly_as_listed_ones(num_blocks, num_granted):
+def test_core_memory_windows_cover_the_same_bytes_for_strided_and_explicitly_listed_pages(num_blocks, num_granted):
     offsets = words(*Random(0).sample(range(num_blocks), num_granted)) * 8192
     stride = num_blocks * 8192
     pages = np.add.outer(words(*range(80)) * stride, offsets).ravel()

@@ -60,7 +60,7 @@ def pieces(data: memoryview, seed: int, largest: int) -> list[memoryview]:
 
 
 @pytest.mark.parametrize("largest", [3, 4000, 2_000_000])
-def test_bytes_arrive_in_order_whatever_the_pieces(pair: Pair, largest: int) -> None:
+def test_bytes_arrive_in_order_however_the_send_and_receive_buffers_are_split(pair: Pair, largest: int) -> None:
     """Also in more pieces than one system call takes, and with more bytes than the kernel holds."""
     size = min(3_000_000, largest * 20_000)
     data = random.Random(1).randbytes(size)
@@ -72,7 +72,7 @@ def test_bytes_arrive_in_order_whatever_the_pieces(pair: Pair, largest: int) -> 
     assert bytes(target) == data
 
 
-def test_a_frame_may_come_in_single_bytes(pair: Pair) -> None:
+def test_frame_that_arrives_one_byte_at_a_time_is_decoded(pair: Pair) -> None:
     data = FAIL
 
     def drip() -> None:
@@ -123,7 +123,7 @@ def test_clean_close_differs_from_a_close_within_a_frame(pair: Pair) -> None:
     assert read_frame(pair[1]) is None
 
 
-def test_discarded_bytes_are_those_before_the_next_frame(pair: Pair) -> None:
+def test_next_frame_is_read_correctly_after_a_payload_is_discarded(pair: Pair) -> None:
     sender = threading.Thread(target=pair[0].sendall, args=(bytes(1_000_000) + FAIL,))
     sender.start()
     discard(pair[1], 1_000_000, 30)

@@ -131,7 +131,7 @@ def test_random_bytes_are_not_a_valid_header(head: bytes) -> None:
 
 
 @given(st.integers(1, 5), st.binary(max_size=200))
-def test_random_bytes_are_a_frame_or_a_protocol_error(number: int, body: bytes) -> None:
+def test_random_bytes_decode_to_a_frame_or_raise_a_protocol_error(number: int, body: bytes) -> None:
     try:
         decode(number, body)
     except ProtocolError:
@@ -139,7 +139,7 @@ def test_random_bytes_are_a_frame_or_a_protocol_error(number: int, body: bytes) 
 
 
 @given(frames, st.data())
-def test_damaged_frames_are_a_frame_or_a_protocol_error(frame: Frame, data: st.DataObject) -> None:
+def test_damaged_frames_decode_to_a_frame_or_raise_a_protocol_error(frame: Frame, data: st.DataObject) -> None:
     body = bytearray(encode(frame)[HEAD_BYTES:])
     number = decode_head(encode(frame)[:HEAD_BYTES])[0]
     for _ in range(data.draw(st.integers(1, 4))):
@@ -246,6 +246,6 @@ def test_nesting_too_deep_is_refused() -> None:
         decode(1, b"[" * 60_000)
 
 
-def test_identity_round_trips() -> None:
+def test_peer_identity_round_trips_through_the_welcome_frame() -> None:
     found = read(encode(Welcome(replace(IDENTITY), ())))
     assert found == Welcome(IDENTITY, ())

@@ -69,7 +69,9 @@ def test_invalid_handshake_is_refused(target: Target, path: Path, data: bytes) -
 
 @PATHS
 @pytest.mark.parametrize("greets", [False, True], ids=["at once", "after the greeting"])
-def test_random_bytes_harm_nothing(target: Target, path: Path, greets: bool) -> None:
+def test_random_bytes_from_a_peer_change_no_memory_and_the_receiver_keeps_serving(
+    target: Target, path: Path, greets: bool
+) -> None:
     chooser = random.Random(6)
     before = target.arena.bytes.copy()
     for _ in range(10):
@@ -99,7 +101,7 @@ def test_handshake_must_match_the_kind_of_its_socket(target: Target) -> None:
 
 
 @PATHS
-def test_a_peer_whose_pages_do_not_fit_is_refused_field_by_field(target: Target, path: Path) -> None:
+def test_peer_with_an_incompatible_layout_is_refused_with_each_differing_field(target: Target, path: Path) -> None:
     with Writer(target, path) as writer:
         writer.identity = replace(writer.identity, layout=replace(LAYOUT, head_dim=8))
         writer.say()
@@ -242,7 +244,7 @@ def file_on(directory: str) -> int:
     ],
     ids=["sealed", "unsealed", "tmpfs", "disk"],
 )
-def test_pages_are_read_from_any_kind_of_file(target: Target, make: Callable[[], int]) -> None:
+def test_shared_memory_write_works_with_any_kind_of_source_file(target: Target, make: Callable[[], int]) -> None:
     with Writer(target, Path.SHM) as writer:
         fd = make()
         os.pwrite(fd, writer.arena.bytes.tobytes(), 0)

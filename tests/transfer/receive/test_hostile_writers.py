@@ -257,7 +257,7 @@ def test_closing_receiver_ends_its_links_and_reports_the_outcome_of_its_grants(t
         assert np.array_equal(target.arena.bytes, before)
 
 
-def test_error_in_a_gate_callback_does_not_stop_later_events(
+def test_exception_in_the_page_arrival_callback_is_logged_and_later_writes_complete(
     target: Target, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:

@@ -55,7 +55,7 @@ def test_link_belongs_to_its_peer_until_it_ends() -> None:
     assert (len(peers), peers.find(5)) == (0, None)
 
 
-def test_link_that_ends_before_it_is_registered_leaves_nothing() -> None:
+def test_link_that_ends_before_it_is_registered_leaves_no_peer_entry() -> None:
     peers = serve(ends_meanwhile=True)
     assert (len(peers), peers.find(5)) == (0, None)
 

@@ -16,7 +16,7 @@ from tests.transfer.layouts import byte_offsets, sides
 
 
 @given(made=sides(1), data=st.data())
-def test_a_window_of_whole_blocks_has_exactly_their_bytes(made, data):
+def test_write_window_covers_exactly_the_bytes_of_the_uncached_blocks(made, data):
     layout = replace(made[0][0].layout, windows=())
     blocks = made[0][0].blocks
     tokens = len(blocks) * layout.block_tokens
@@ -41,7 +41,7 @@ def write(*span, nbytes=None):
     )
 
 
-def test_writes_merge_along_tokens_and_layers():
+def test_write_events_for_adjacent_tokens_and_layers_are_merged():
     assert _merge_writes([write(0, 2, 4, 4), write(0, 2, 8, 2), write(2, 1, 4, 6)]) == [write(0, 3, 4, 6)]
 
 

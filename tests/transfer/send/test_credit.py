@@ -9,7 +9,9 @@ from kvferry.transfer.send.credit import Credit
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 60)), max_size=200))
-def test_credit_exceeds_its_limit_by_at_most_one_batch_and_wakes_all_waiters(steps: list[tuple[int, int]]) -> None:
+def test_bytes_in_flight_exceed_the_credit_limit_by_at_most_one_batch_and_freed_credit_wakes_all_waiters(
+    steps: list[tuple[int, int]],
+) -> None:
     """A step is one of four users, who takes or, holding something, gives it back."""
     credit = Credit(100)
     held: dict[int, int] = {}
@@ -32,7 +34,7 @@ def test_credit_exceeds_its_limit_by_at_most_one_batch_and_wakes_all_waiters(ste
         assert credit.used == sum(held.values()) < 100 + 60
 
 
-def test_first_batch_of_a_link_may_exceed_the_limit() -> None:
+def test_first_batch_of_a_link_may_exceed_the_send_credit_limit() -> None:
     credit = Credit(10)
     assert credit.take(10, lambda: None)
     assert not credit.take(5, lambda: None)

@@ -138,7 +138,7 @@ def test_two_threads_lose_and_reorder_nothing(make: Make) -> None:
     assert heard == list(range(count))
 
 
-def test_waiting_drain_ends_on_a_record_a_wake_up_or_its_timeout(make: Make) -> None:
+def test_blocking_read_returns_on_a_record_a_wake_up_or_its_timeout(make: Make) -> None:
     ringing, draining, _ = make(4)
     for act, expected in ((lambda: ring(ringing, 7), [7]), (draining.wake, [])):
         timer = threading.Timer(0.1, act)
@@ -155,7 +155,7 @@ def test_waiting_drain_ends_on_a_record_a_wake_up_or_its_timeout(make: Make) -> 
 
 
 @pytest.mark.parametrize("head", [5, 2**64 - 1, 2**63])
-def test_invalid_head_is_an_error_and_yields_no_records(make: Make, head: int) -> None:
+def test_invalid_ring_head_is_an_error_and_yields_no_records(make: Make, head: int) -> None:
     ringing, draining, fd = make(4)
     assert ring(ringing, 1)
     poke(fd, HEAD, head)
@@ -173,7 +173,7 @@ def test_invalid_tail_makes_the_ring_full_and_overwrites_nothing(make: Make, tai
     assert pushes(draining.drain(0)) == rung
 
 
-def test_consumer_trusts_only_its_own_tail(make: Make) -> None:
+def test_consumer_ignores_a_ring_tail_that_was_overwritten_in_shared_memory(make: Make) -> None:
     ringing, draining, fd = make(4)
     assert ring(ringing, 1)
     assert pushes(draining.drain(0)) == [1]

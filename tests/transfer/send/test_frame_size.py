@@ -75,7 +75,7 @@ class Wire:
         pass
 
 
-def test_a_whole_hand_off_has_the_largest_frames_on_an_uncontended_link():
+def test_handoff_with_all_pages_ready_uses_the_largest_frames_on_an_uncontended_link():
     wire = Wire(1e9)
     wire.send(is_whole=True)
     assert wire.run() == [512]
@@ -90,7 +90,7 @@ def test_the_largest_frame_does_not_keep_another_tenant_waiting():
 
 
 @pytest.mark.parametrize(("rate", "in_flight"), [(1e9, [4] * 4), (9e9, [32] * 2), (34e9, [128] * 2), (100e9, [256] * 2)])
-def test_frames_grow_and_shrink_with_the_rate(rate, in_flight):
+def test_frame_size_follows_the_links_throughput(rate, in_flight):
     wire = Wire(rate)
     wire.send()
     wire.run()
@@ -99,7 +99,7 @@ def test_frames_grow_and_shrink_with_the_rate(rate, in_flight):
     assert wire.run() == [4] * 4
 
 
-def test_handoff_does_not_wait_for_large_frames_of_lower_classes():
+def test_handoff_does_not_wait_for_large_frames_of_lower_traffic_classes():
     wire = Wire(34e9)
     wire.send(TrafficClass.STORE)
     wire.run()
@@ -125,7 +125,7 @@ def test_abort_cancels_large_frames_and_returns_their_credit():
 
 
 @pytest.mark.parametrize(("seconds", "in_flight"), [(0.001, [256] * 2), (5, [4] * 4)])
-def test_cancelled_frames_shrink_later_ones_only_after_a_stall(seconds, in_flight):
+def test_aborting_a_handoff_reduces_the_frame_size_only_if_its_frames_had_stalled(seconds, in_flight):
     wire = Wire(100e9)
     handoff = wire.send()
     wire.run()
@@ -138,7 +138,7 @@ def test_cancelled_frames_shrink_later_ones_only_after_a_stall(seconds, in_fligh
     assert [nbytes // MIB for _, nbytes in wire.queued] == in_flight
 
 
-def test_slow_frames_that_complete_together_do_not_look_fast():
+def test_slow_frames_that_complete_together_do_not_inflate_the_rate_estimate():
     wire = Wire(100e9)
     wire.send()
     wire.send()
@@ -151,7 +151,7 @@ def test_slow_frames_that_complete_together_do_not_look_fast():
 
 
 @pytest.mark.parametrize("num_layers", [1, 3, 80])
-def test_merged_frames_keep_their_limit_with_sliding_windows(num_layers):
+def test_merged_frames_stay_within_the_size_limit_with_sliding_windows(num_layers):
     layout = replace(LAYOUT, windows=(16, 0) * 40)
     grant = Grant(1, 1, "r", tuple(range(16)), 16 * 256, 0)
     ticket = Ticket(grant, NODE, DataEndpoint("", "", ""), layout, Fingerprint("m", "r", "f"))
@@ -177,7 +177,7 @@ def take_frames(layout, grant, frame_bytes):
     return frames
 
 
-def test_frames_between_block_major_pools_are_runs_of_blocks():
+def test_frames_between_block_major_pools_are_contiguous_ranges_of_whole_blocks():
     layout = replace(LAYOUT, block_tokens=32, order=CROSS_LAYER)  # 1.25 MiB per block
     grant = Grant(1, 1, "r", tuple(range(9)), 9 * 32, 32)
     frames = take_frames(layout, grant, FRAME_BYTES)
@@ -187,7 +187,7 @@ def test_frames_between_block_major_pools_are_runs_of_blocks():
 
 
 @given(frame_bytes=st.integers(2, 80), cached=st.integers(0, 9), num_tokens=st.integers(1, 11))
-def test_block_major_frames_cover_each_cell_once(frame_bytes, cached, num_tokens):
+def test_block_major_frames_cover_each_layer_and_token_once(frame_bytes, cached, num_tokens):
     layout = Layout(3, 2, 1, 1, DType.UINT8, block_tokens=4, blocks=5, order=CROSS_LAYER)
     frames = take_frames(layout, Grant(1, 1, "r", tuple(range(5)), cached + num_tokens, cached), frame_bytes)
     assert sorted(cell for frame in frames for cell in cells(frame)) == sorted(cells(PagesReady(0, 3, cached, num_tokens)))

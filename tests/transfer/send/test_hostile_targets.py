@@ -319,7 +319,7 @@ def test_a_peer_that_stops_reading_does_not_hold_a_hand_off(source: Source, impo
     stop.set()
 
 
-def test_source_blocks_must_hold_the_prompt(source: Source) -> None:
+def test_handoff_with_too_few_or_out_of_range_source_blocks_is_refused(source: Source) -> None:
     ticket = Ticket(GRANT, TARGET, DataEndpoint(HOST, "", "127.0.0.1:1"), LAYOUT, FINGERPRINT)
     for blocks in ([BlockId(0)], [BlockId(0), BlockId(LAYOUT.blocks)], [BlockId(-1), BlockId(0)]):
         with pytest.raises(InternalError):

@@ -23,7 +23,9 @@ HANDOFF, STORE, BACKGROUND = TrafficClass
         ((BACKGROUND,), (0, 0, 640)),
     ],
 )
-def test_urgent_classes_go_first_and_none_is_starved(waiting: tuple[TrafficClass, ...], frames: tuple[int, int, int]) -> None:
+def test_urgent_traffic_classes_go_first_and_none_is_starved(
+    waiting: tuple[TrafficClass, ...], frames: tuple[int, int, int]
+) -> None:
     turns = TrafficScheduler[TrafficClass]()
     sent = Counter[TrafficClass]()
     for who in waiting:
@@ -38,7 +40,7 @@ def test_urgent_classes_go_first_and_none_is_starved(waiting: tuple[TrafficClass
     assert tuple(sent[traffic] for traffic in TrafficClass) == frames
 
 
-def test_busy_link_has_one_frame_in_flight_for_each_lower_class() -> None:
+def test_busy_link_has_one_frame_in_flight_for_each_lower_traffic_class() -> None:
     """Reads that have it for themselves keep it busy too, and a hand-off that comes then goes past them."""
 
     def send_all() -> list[TrafficClass]:

@@ -100,7 +100,7 @@ def test_timeout_error_names_missing_checksums() -> None:
 
 
 @pytest.mark.parametrize(("target_tokens", "pages"), [(1, 9), (2, 5), (4, 3), (8, 2), (16, 1)])
-def test_each_page_of_the_target_is_counted_once(target_tokens: int, pages: int) -> None:
+def test_report_counts_each_destination_page_once_even_if_it_is_sent_token_by_token(target_tokens: int, pages: int) -> None:
     """Tokens 3 to 11, sent one at a time."""
     small = Layout(1, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=9)
     target = Layout(1, 1, 1, 1, DType.FLOAT32, block_tokens=target_tokens, blocks=16)
@@ -123,7 +123,7 @@ def test_queued_frames_of_adjacent_layers_are_merged() -> None:
     assert not session.has_frames
 
 
-def test_span_beyond_the_queue_limit_is_accepted_only_into_an_empty_queue() -> None:
+def test_page_range_beyond_the_queue_limit_is_accepted_only_into_an_empty_queue() -> None:
     huge = Layout(LAYERS, 1, 1, FRAME_BYTES // 4, DType.FLOAT32, block_tokens=4, blocks=1000)
     session = session_of(tokens=MAX_WAITING_FRAMES, layout=huge)
     assert session.ready(PagesReady(0, 1, 0, 1), 0.0)
@@ -135,7 +135,7 @@ def test_span_beyond_the_queue_limit_is_accepted_only_into_an_empty_queue() -> N
     session.check_invariants()
 
 
-def test_frames_complete_in_any_order_but_only_while_in_flight() -> None:
+def test_frames_may_complete_in_any_order_but_an_unknown_or_repeated_completion_is_an_error() -> None:
     session = session_of(tokens=4, layout=Layout(3, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=1))
     for layer in (2, 0, 1):  # no two of them join
         session.ready(PagesReady(layer, 1, 0, 4), 0.0)
@@ -172,7 +172,7 @@ def test_timeout_error_names_the_missing_pages() -> None:
     assert "never marked the hand-off as finished" in session.late(where).why
 
 
-def test_a_report_says_what_slows_the_path() -> None:
+def test_handoff_report_includes_the_reason_why_its_transport_is_slow() -> None:
     assert session_of().report().detail == ""
     assert session_of(detail="pure-Python fallback").report().detail == "pure-Python fallback"
 
@@ -186,7 +186,7 @@ def test_finishing_twice_is_an_internal_error_and_changes_nothing() -> None:
     assert session.state is SessionState.CLOSING
 
 
-def test_no_state_or_event_is_missing_from_the_table() -> None:
+def test_transition_table_covers_every_session_state_and_event() -> None:
     assert {state for state, _ in TRANSITIONS} == {state for state in SessionState if not state.ended}
     assert {event for _, event in TRANSITIONS} == set(SessionEvent)
 
@@ -297,7 +297,7 @@ TestSessionMachine.settings = settings(max_examples=80, stateful_step_count=40)
 
 
 @pytest.mark.parametrize("cached", [0, 4, TOKENS])
-def test_announcing_everything_at_once_equals_one_span_and_finish(cached):
+def test_ready_all_gives_the_same_report_as_marking_all_pages_ready_and_finishing(cached):
     whole = session_of(cached=cached)
     stepwise = session_of(cached=cached)
     whole.ready_all(1.0)

@@ -27,7 +27,7 @@ def test_reconnect_backoff_grows_up_to_a_limit() -> None:
 
 
 @pytest.mark.parametrize("streams", [-1, 0, MAX_STREAMS + 1])
-def test_invalid_number_of_streams_is_named(streams: int) -> None:
+def test_invalid_number_of_streams_is_a_configuration_error(streams: int) -> None:
     with pytest.raises(ConfigError, match="streams"):
         TcpOptions(streams)
 
@@ -83,7 +83,9 @@ def test_link_continues_with_the_streams_that_the_peer_has_room_for(refusal: Kvf
 
 
 @pytest.mark.parametrize(("room", "refusal"), [(0, OverloadedError("others need it")), (2, ConfigError("no way leads there"))])
-def test_connect_fails_if_no_stream_opens_or_one_fails_for_another_reason(room: int, refusal: KvferryError) -> None:
+def test_connect_fails_if_no_stream_opens_or_a_stream_fails_for_a_reason_other_than_peer_capacity(
+    room: int, refusal: KvferryError
+) -> None:
     device = Device(room, refusal)
     with pytest.raises(PeerUnavailableError):
         device.connect(4)

@@ -86,7 +86,9 @@ def scattered(draw: st.DrawFn) -> tuple[int, list[tuple[int, int, int]]]:
 @pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
 @given(example=scattered())
 @settings(max_examples=25)
-def test_every_byte_moves_and_no_other(kind: str, op: Op, example: tuple[int, list[tuple[int, int, int]]]) -> None:
+def test_reads_and_writes_copy_exactly_the_requested_bytes(
+    kind: str, op: Op, example: tuple[int, list[tuple[int, int, int]]]
+) -> None:
     size, rows = example
     with tempfile.TemporaryDirectory() as directory:
         ends = ends_of(kind, size, FilePath(directory))
@@ -119,7 +121,7 @@ def test_batch_with_steps_repeats_its_extents_at_each_step(ends: Ends, op: Op) -
     assert np.array_equal(target, expected)
 
 
-def test_an_arrival_carries_the_tag_of_its_batch_once(ends: Ends) -> None:
+def test_receiver_reports_the_tag_of_each_batch_exactly_once(ends: Ends) -> None:
     tags = [struct.pack("<4I", layer, 1, 0, 2**32 - 1) for layer in range(50)]
     batches = [write([64 * i], [64 * i], [64], tag=tag) for i, tag in enumerate(tags)]
     assert statuses(ends.link, *batches) == [Status.OK] * 50
@@ -150,7 +152,7 @@ BAD: dict[str, tuple[Callable[[], Batch], *tuple[Status, ...]]] = {
 
 
 @pytest.mark.parametrize("case", list(BAD))
-def test_refused_batch_changes_nothing_and_spares_the_link(ends: Ends, case: str) -> None:
+def test_refused_batch_changes_nothing_and_keeps_the_link_open(ends: Ends, case: str) -> None:
     make, *allowed = BAD[case]
     before = [memory.copy() for memory in (ends.near, ends.far, ends.closed)]
     assert statuses(ends.link, make())[0] in allowed

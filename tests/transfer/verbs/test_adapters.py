@@ -76,7 +76,9 @@ def test_preferring_rdma_without_a_device_warns_once_and_names_the_fallback(
 
 
 @pytest.mark.parametrize("policy", ["auto", "require=tcp"])
-def test_other_policies_do_not_warn_without_a_device(policy: str, machine: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_auto_and_tcp_path_policies_do_not_warn_about_a_missing_device(
+    policy: str, machine: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     assert allowed_ports(PathPolicy.parse(policy), MEMORY) == ()
     assert not caplog.records
 
@@ -108,7 +110,7 @@ def test_usable_devices_are_kept_beside_unusable_ones(machine: Path, caplog: pyt
 
 
 @pytest.mark.parametrize("node", [0, 1])
-def test_the_port_near_the_pool_comes_first(node: int, machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_on_the_numa_node_of_the_pool_is_preferred(node: int, machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add(machine, "mlx5_3", "mlx5_4")
     write(machine, {f"sys/class/infiniband/mlx5_{3 + number}/device/numa_node": str(number) for number in range(2)})
     monkeypatch.setattr(adapters, "node_of_memory", lambda address: node if address == MEMORY.ctypes.data else None)

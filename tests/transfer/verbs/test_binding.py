@@ -23,7 +23,7 @@ def loaded_from(folder: Path) -> str:
     return subprocess.run([sys.executable, "-c", SCRIPT, str(folder)], capture_output=True, text=True, check=True).stdout
 
 
-def test_missing_package_is_named(tmp_path: Path) -> None:
+def test_missing_pyverbs_error_gives_the_install_command(tmp_path: Path) -> None:
     assert "apt-get install python3-pyverbs" in loaded_from(tmp_path)
 
 

@@ -123,7 +123,7 @@ def test_every_byte_is_written_to_its_destination(writes: tuple[list[Extent], li
 
 
 @given(writes=writes())
-def test_every_byte_is_read_with_the_key_of_its_piece(writes: tuple[list[Extent], list[Range]]) -> None:
+def test_each_source_byte_is_posted_with_the_local_key_of_its_memory_region(writes: tuple[list[Extent], list[Range]]) -> None:
     extents, pieces = writes
     posted = post([(source, target, length) for target, source, length in extents], [(0, 1 << 31, MEMORY, LOCAL_KEY)], 4, pieces)
     assert posted is not None
@@ -137,7 +137,7 @@ def test_contiguous_pages_share_work_requests() -> None:
     assert posted.elements == [16] * 6 + [4]
 
 
-def test_pages_per_chain_are_bounded() -> None:
+def test_pages_per_work_request_chain_are_bounded() -> None:
     pages = [(2 * page, 2 * page, 1) for page in range(2 * MOST_PAGES + 1)]
     posted = post(pages, [(0, 1 << 20, 0, 1)], 16)
     assert posted is not None
@@ -145,7 +145,7 @@ def test_pages_per_chain_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("extent", [(0, 9, 2), (0, 15, 6), (0, 30, 1), (0, 0, 1), (0, 1 << 63, 1), (0, 12, (1 << 64) - 1)])
-def test_extent_that_no_single_key_range_covers_is_refused(extent: Extent) -> None:
+def test_extent_that_no_single_memory_key_covers_is_refused(extent: Extent) -> None:
     assert post([(0, 10, 5), extent], [(10, 10, 0, 1), (20, 10, 1 << 32, 2)], 16) is None
     target, source, length = extent
     assert post([(10, 0, 5), (source, target, length)], [(0, 99, 0, 1)], 16, [(10, 10, 0, 1), (20, 10, 1 << 32, 2)]) is None

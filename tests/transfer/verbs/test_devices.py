@@ -64,7 +64,7 @@ def test_numa_node_of_memory_is_the_one_that_holds_most_of_it(tmp_path: Path) ->
     assert found == [0, 1, None, None]
 
 
-def test_ports_that_cannot_be_used_are_refused_by_name(tmp_path: Path) -> None:
+def test_error_lists_each_unusable_port_with_its_reason(tmp_path: Path) -> None:
     add_device(tmp_path, "siw0", {}, node="4: RNIC")
     add_device(tmp_path, "mlx5_2", {0: ("10.0.1.1", "RoCE v2", "eth1")}, state="1: DOWN")
     add_device(tmp_path, "mlx5_3", {0: ("fe80::1", "RoCE v2", "eth2")})

@@ -31,7 +31,7 @@ def list_addresses(host):
     return tuple(PortAddress(f"mlx5_{rail}/1", gid, False, 4096) for rail, gid in enumerate(gids))
 
 
-def test_removed_device_is_named_before_and_after_the_next_scan():
+def test_removed_device_is_reported_as_disappeared_before_and_after_the_next_scan():
     inventory = Inventory(RdmaSettings(devices=DeviceList.parse("a")))
     other = make_port("b")
     inventory.update([other])
@@ -55,7 +55,7 @@ def test_route_that_drops_only_large_packets_is_distinguished_from_a_dead_one(mo
     assert cause in survey._write(end, MagicMock(queue=SimpleNamespace(mtu=4096)))
 
 
-def test_new_pool_reuses_the_recent_route_tests_of_another():
+def test_link_to_a_second_pool_of_a_peer_reuses_recent_route_test_results():
     clock = ManualClock()
     ours = list_addresses(1)
     theirs = list_addresses(2)

@@ -146,7 +146,7 @@ def test_libibverbs_is_called_directly_where_pyverbs_is_unusable(fault, verbs, t
         allowed_ports(PathPolicy.parse("rdma"), MEMORY)
 
 
-def test_doctor_names_the_binding_and_how_to_get_pyverbs_even_without_a_device(verbs, monkeypatch):
+def test_doctor_names_the_verbs_binding_and_how_to_get_pyverbs_even_without_a_device(verbs, monkeypatch):
     def check():
         return next(row for row in rdma.examine(0, False) if row.what == "pyverbs")
 
@@ -212,7 +212,7 @@ def test_bind_timeout_on_the_target_falls_back_to_tcp(verbs, tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("step", sorted({*START_STEPS, *CONNECT_STEPS, "wr.SGE"}))
-def test_doctor_reports_the_failure(step, verbs, capsys):
+def test_doctor_reports_an_error_in_any_step_of_verbs_setup(step, verbs, capsys):
     attrgetter(step)(verbs).side_effect = TypeError("injected")
     for flags, status in ((["--require=tcp"], 0), (["--require=rdma"], 1)):
         assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", *flags]) == status
@@ -221,7 +221,7 @@ def test_doctor_reports_the_failure(step, verbs, capsys):
         assert "TypeError: injected" in rows[0]["why"]
 
 
-def test_device_that_only_advertises_memory_windows_needs_region_keys(verbs, caplog):
+def test_device_that_fails_to_allocate_memory_windows_works_only_with_region_protection(verbs, caplog):
     verbs.mr.MW.side_effect = error = RdmaError("Failed to allocate MW")
     error.error_code = errno.EOPNOTSUPP
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
@@ -287,7 +287,7 @@ def test_queue_depth_is_fitted_to_the_device(verbs, mlx5, caplog, requested, dep
     assert caplog.text.count(f"requested={requested} depth={depth}") == len(caplog.records) == (depth < requested)
 
 
-def test_the_sweep_tries_only_depths_that_mlx5_creates(mlx5, caplog):
+def test_tuning_sweep_tries_only_queue_depths_that_mlx5_supports(mlx5, caplog):
     depths = [variant.apply(RdmaSettings()).queue_depth for variant in list_variants(RdmaSettings())]
     assert sorted(set(depths)) == [2048, 4096, 6144]
     for depth in set(depths):
@@ -298,7 +298,7 @@ def test_the_sweep_tries_only_depths_that_mlx5_creates(mlx5, caplog):
 
 
 @pytest.mark.parametrize("is_installed", [False, True])
-def test_a_missing_provider_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, monkeypatch, caplog, is_installed):
+def test_sidecar_and_doctor_report_a_missing_libibverbs_provider(verbs, tmp_path, monkeypatch, caplog, is_installed):
     write(tmp_path, {f"libibverbs.d/{'ionic' if is_installed else 'mlx5'}.driver": "driver"})
     monkeypatch.setattr(providers, "_CONFIG_DIR", tmp_path / "libibverbs.d")
     verbs.discover.return_value = [replace(port, driver="ionic") for port in discover(tmp_path)]
@@ -311,7 +311,7 @@ def test_a_missing_provider_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_pa
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO, errno.ENOMEM])
-def test_pool_above_the_largest_region_is_tried_and_the_limit_is_named(verbs, monkeypatch, number):
+def test_pool_above_max_mr_size_is_still_tried_and_a_failure_names_that_limit(verbs, monkeypatch, number):
     policy = PathPolicy.parse("require=rdma")
     memory = np.zeros(8193, np.uint8)
     assert allowed_ports(policy, memory)
@@ -323,7 +323,7 @@ def test_pool_above_the_largest_region_is_tried_and_the_limit_is_named(verbs, mo
         assert ("max_mr_size is 8192" in str(caught.value)) is (pool is memory)
 
 
-def test_efa_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, caplog):
+def test_sidecar_and_doctor_explain_that_aws_efa_is_unsupported(verbs, tmp_path, caplog):
     add_device(tmp_path / "aws", "rdmap16s27", {0: ("fe80::1", "", "")}, node="7: unspecified", link_layer="Unknown")
     verbs.discover.return_value = [replace(port, driver="efa") for port in discover(tmp_path / "aws")]
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
@@ -351,7 +351,7 @@ def test_traffic_class_defaults_to_the_lossless_one_on_roce(tmp_path, link_layer
 
 
 @pytest.mark.parametrize(("path", "warns"), [("auto", True), ("allow=rdma,tcp", True), ("tcp", False), ("prefer=tcp", False)])
-async def test_tcp_beside_an_active_port_shows_on_ready(verbs, tmp_path, path, warns):
+async def test_ready_endpoint_warns_if_tcp_is_used_although_a_verbs_port_is_active(verbs, tmp_path, path, warns):
     verbs.pd.PD.side_effect = RdmaError()
     address = f"127.0.0.1:{free_port()}"
     config = DaemonConfig(
@@ -396,7 +396,7 @@ async def test_sidecar_that_requires_rdma_waits_for_its_first_port(verbs, tmp_pa
         await expect(200, "mlx5_0/1 is DOWN")
 
 
-def test_pool_can_explain_a_down_port_before_the_watcher_has_run(verbs, monkeypatch):
+def test_down_port_is_reported_before_the_port_watchers_first_scan(verbs, monkeypatch):
     monkeypatch.setattr(PortWatcher, "_run", lambda _, wake_fd: None)
     verbs.discover.return_value = [replace(port, state="DOWN") for port in verbs.discover()]
     watcher = PortWatcher()

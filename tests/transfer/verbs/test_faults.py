@@ -21,7 +21,7 @@ WHERE = Where(path=Path.RDMA)
 
 
 @pytest.mark.parametrize("status", [status for status in WorkStatus if status is not WorkStatus.SUCCESS])
-def test_every_status_is_explained(status: WorkStatus) -> None:
+def test_every_work_completion_error_has_a_cause_and_a_hint(status: WorkStatus) -> None:
     error = work_error(status, WHERE)
     assert status.name in error.what
     assert error.why
@@ -87,6 +87,6 @@ def test_failed_verbs_calls_name_what_to_check(number: int, kind: type[Exception
     assert errno.errorcode[number] in error.why
 
 
-def test_unexpected_error_number_is_still_named() -> None:
+def test_setup_error_includes_an_unexpected_errno() -> None:
     assert "EXDEV" in set_up_error("x", errno.EXDEV, WHERE).why
     assert "-1" in set_up_error("x", -1, WHERE).why

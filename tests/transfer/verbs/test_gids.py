@@ -101,7 +101,9 @@ def test_all_zero_gid_is_never_chosen() -> None:
     ("own_address", "devices", "expected"),
     [("10.0.1.1", "all", "a"), ("10.0.1.1", "^c", "a"), ("10.0.1.1", "a,b", "ab"), ("fe80::1", "all", "ab")],
 )
-def test_ports_of_other_namespaces_are_used_only_if_named_or_needed(own_address: str, devices: str, expected: str) -> None:
+def test_ports_of_other_network_namespaces_are_used_only_if_configured_or_needed(
+    own_address: str, devices: str, expected: str
+) -> None:
     def make_port(device: str, text: str, *, is_local: bool) -> Port:
         address = ipaddress.ip_address(text)
         gid = Gid(0, GidKind.ROCE_V2, address, "eth0" if is_local else "", network_of(address), is_local)

@@ -35,13 +35,13 @@ def scatter(pool_bytes, num_tensors, num_blocks):
 
 @pytest.mark.parametrize("pool_gib", [110, 480])
 @pytest.mark.parametrize(("num_tensors", "num_blocks"), [(1, 2048), (27, 512), (160, 256)])
-def test_scattered_grant_fits_the_mlx5_limit_and_gets_no_useless_windows(pool_gib, num_tensors, num_blocks):
+def test_memory_windows_of_a_scattered_grant_fit_the_mlx5_limit_and_are_no_more_than_needed(pool_gib, num_tensors, num_blocks):
     offsets = scatter(pool_gib * GIB, num_tensors, num_blocks)
     assert_writable(plan(offsets, PAGE, 256), offsets, PAGE)
     assert num_tensors == 1 or len(plan(offsets, PAGE, 1024)) <= 256
 
 
-def test_evenly_spaced_pages_fit_the_mlx5_limit():
+def test_memory_windows_of_evenly_spaced_pages_fit_the_mlx5_limit():
     offsets = np.arange(0, 110 * GIB, 8 << 20)
     assert_writable(plan(offsets, PAGE, 256), offsets, PAGE)
 
@@ -50,7 +50,7 @@ def test_writes_may_span_the_memory_windows_of_one_long_range():
     assert_writable(plan([1], 7 * GIB, 256), np.arange(1, 7 * GIB - (1 << 20), 300_000), 1 << 20)
 
 
-def test_six_fragments_of_an_80_layer_model_are_covered_exactly():
+def test_memory_windows_cover_exactly_six_scattered_blocks_of_an_80_layer_model():
     offsets = scatter(110 * GIB, 160, 6)
     assert plan(offsets, PAGE, 256)[:, 1].sum() > 30 * GIB
     assert plan(offsets, PAGE, 1024).tolist() == [[offset, PAGE] for offset in sorted(offsets)]

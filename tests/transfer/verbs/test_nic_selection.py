@@ -120,7 +120,7 @@ def accept(ports, peer, **options):
     return str(choose_inbound(ports, peer, "", options.pop("loads", {}), **options)[0])
 
 
-def test_target_matches_the_link_layer_even_for_a_released_peer(host):
+def test_target_matches_the_link_layer_even_for_a_peer_of_an_earlier_release(host):
     fields = ("qp_number", "packet_sequence", "gid", "lid", "mtu", "reads")
     for peer, expected in ((IB_PEER, FAST), (ROCE_PEER, [SLOW])):
         assert read_queue(asdict(peer)) == peer
@@ -130,7 +130,7 @@ def test_target_matches_the_link_layer_even_for_a_released_peer(host):
             accept([port for port in host.ports if str(port) not in expected], peer)
 
 
-def test_target_prefers_its_gpu_then_the_same_rail_then_the_least_used_port(host):
+def test_target_prefers_the_nic_of_its_gpu_then_the_same_rail_then_the_least_used_port(host):
     loads = dict.fromkeys(FAST[1:], 1)
     aligned = replace(IB_PEER, port=FAST[2])
     assert accept(host.ports, aligned, gpu=host.gpus[5], loads=loads) == FAST[5]
@@ -281,7 +281,7 @@ def test_all_64_gpu_pairs_use_their_own_nics(host, monkeypatch, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_isolated_rails_cost_each_rank_one_timeout(host, monkeypatch, kind):
+def test_fabric_without_cross_rail_routes_causes_only_one_connect_timeout_per_rank(host, monkeypatch, kind):
     ports, gpus = remodel(host, kind)
     fabric = Fabric(monkeypatch, ports, operator.eq)
     senders, receivers = ([fabric.open_pool(gpu) for gpu in gpus] for _ in range(2))
@@ -337,7 +337,7 @@ def test_doctor_pairs_only_ports_with_the_same_link_layer(host):
     assert pairs == {SLOW: "eth/1", **{port: f"ib{index}/1" for index, port in enumerate(FAST)}}
 
 
-async def test_gpu_of_a_rank_reaches_its_pool(host, tmp_path, monkeypatch):
+async def test_sidecar_learns_the_pci_location_of_a_ranks_gpu_for_nic_selection(host, tmp_path, monkeypatch):
     properties = SimpleNamespace(pci_domain_id=0, pci_bus_id=0x64, pci_device_id=0)
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "torch", SimpleNamespace(cuda=SimpleNamespace(get_device_properties=lambda _: properties)))
@@ -360,7 +360,7 @@ async def test_gpu_of_a_rank_reaches_its_pool(host, tmp_path, monkeypatch):
         *((text, FAST[1:]) for text in ("^mlx5_0,mlx5_10", "^=mlx5_0,mlx5_10:1", "^mlx5_0,^mlx5_10")),
     ],
 )
-def test_device_lists_pass_from_up_to_its_sidecars(host, text, expected):
+def test_up_command_passes_device_gid_and_pkey_options_to_its_sidecars(host, text, expected):
     up = parse(UpConfig, [f"--rdma-devices={text}", "--rdma-gid-index=0", "--rdma-pkey=0x8001"], {}, prog="up")
     settings = parse(DaemonConfig, daemon_of(up, "p", Role.PREFILL, host.root).arguments[1:], {}, prog="daemon").rdma
     assert (settings.gid_index, settings.pkey) == (0, 0x8001)
@@ -382,7 +382,7 @@ def test_device_lists_pass_from_up_to_its_sidecars(host, text, expected):
         "gpu-devices=1b:00.0=eth0",
     ],
 )
-def test_invalid_option_is_named(host, flag):
+def test_error_for_an_invalid_nic_option_names_its_flag(host, flag):
     with pytest.raises(ConfigError, match=f"--rdma-{flag.partition('=')[0]}"):
         select_ports(host.ports, parse(DaemonConfig, [f"--rdma-{flag}"], {}, prog="daemon").rdma)
 

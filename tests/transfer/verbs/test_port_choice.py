@@ -61,7 +61,7 @@ def test_backoff_of_a_port_grows_with_each_failure_up_to_a_limit() -> None:
     assert rests == [5, 10, 20, 40, 80, 160, 300, 300, 300, 300]
 
 
-def test_failed_port_is_not_readmitted_unless_another_port_carries_its_rails() -> None:
+def test_link_does_not_return_to_a_failed_port_if_an_unused_port_has_replaced_it() -> None:
     choice = PortChoice()
     assert make(choice, 0.0, 2) == "ab"
     choice.broke(B, 0.0)

@@ -47,7 +47,7 @@ def test_no_route_is_tested_before_a_failure():
     assert not survey(RouteTable(), ALIGNED, [1])
 
 
-def test_first_survey_finds_every_isolated_rail_and_the_search_then_ends(table):
+def test_first_round_of_route_tests_finds_every_same_rail_route_and_testing_then_stops(table):
     assert survey(table, ALIGNED, [1]).keys() >= ALIGNED
     assert max(survey(table, ALIGNED, range(2, 10)).values()) == 1
     assert not survey(table, ALIGNED, range(10, 500, 50))
@@ -71,7 +71,7 @@ def send(frame):
     return wire.decode(kind, data[wire.HEAD_BYTES :])
 
 
-def test_largest_survey_fits_in_its_frames_and_a_larger_or_malformed_one_is_refused():
+def test_largest_route_test_list_fits_in_the_handshake_and_a_larger_or_malformed_one_is_refused():
     listed = list_addresses(1)[0]._replace(port="x" * 64 + "/255")
     queue = QueueAddress(0xFFFFFF, 0xFFFFFF, listed.gid, 0xFFFF, 4096, 16)
     request = wire.TrialRequest(queue, listed.key)
@@ -85,7 +85,7 @@ def test_largest_survey_fits_in_its_frames_and_a_larger_or_malformed_one_is_refu
             send(replace(hello, survey=bad))
 
 
-def test_requested_route_is_tested_alone_and_its_failure_starts_the_search():
+def test_requested_route_is_tested_alone_and_its_failure_starts_tests_of_the_other_routes():
     table = RouteTable()
     route = ROUTES[0]
     table.record_rail(*route, 0.0)

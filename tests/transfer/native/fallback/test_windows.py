@@ -21,7 +21,9 @@ def columns(extents: list[tuple[int, int]]) -> tuple[np.ndarray, np.ndarray]:
 
 
 @given(EXTENTS, EXTENTS)
-def test_byte_set_matches_a_set_of_integers(members: list[tuple[int, int]], asked: list[tuple[int, int]]) -> None:
+def test_byte_range_containment_agrees_with_a_python_set_of_offsets(
+    members: list[tuple[int, int]], asked: list[tuple[int, int]]
+) -> None:
     """Against a set of numbers."""
     inside = {byte for start, length in members for byte in range(start, start + length)}
     wanted = {byte for start, length in asked for byte in range(start, start + length)}
@@ -33,7 +35,7 @@ def a_slice(op: int, number: int, slices: int, nbytes: int = 10) -> Command:
 
 
 @given(st.lists(st.integers(0, 9), max_size=60))
-def test_a_batch_arrives_once_with_its_last_missing_slice(order: list[int]) -> None:
+def test_batch_is_reported_as_arrived_once_when_its_last_missing_slice_is_received(order: list[int]) -> None:
     arrivals = Arrivals()
     landed = set()
     for number in order:
@@ -54,7 +56,7 @@ def test_a_refused_batch_never_arrives() -> None:
     assert arrivals.begin(a_slice(1, 1, 2)) is Status.OUTSIDE_WINDOW
 
 
-def test_state_that_a_peer_can_cause_is_bounded() -> None:
+def test_memory_for_tracking_a_peers_incomplete_batches_is_bounded() -> None:
     arrivals = Arrivals()
     for op in range(1, 129):
         arrivals.begin(a_slice(op, 0, 1 << 22))
