@@ -21,12 +21,12 @@ def passes(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_transports_conform_between_two_hosts_and_handoffs_within_one(hosts: tuple[Host, Host]) -> None:
+def test_rdma_passes_the_transport_suite_between_two_hosts_and_the_handoff_suite_within_one(hosts: tuple[Host, Host]) -> None:
     a, b = hosts
     passes(a.start(sys.executable, *SUITE, "-m", "not extended", f"--far-host={b.name}={b.ipv4}", TRANSPORTS, HANDOFFS))
 
 
-def test_transports_conform_over_ipv6(hosts: tuple[Host, Host]) -> None:
+def test_rdma_passes_the_transport_suite_over_ipv6(hosts: tuple[Host, Host]) -> None:
     """The address family affects how rails connect, carry data and fail, but not how batches are checked."""
     a, b = hosts
     selection = "rdma and (with_steps or many_extents or note_arrives or closing_a_link or peer_that_is_lost)"
