@@ -55,7 +55,7 @@ def read_files(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_new_fields_at_their_defaults_keep_stored_data(disk):
+def test_new_layout_and_fingerprint_fields_at_their_defaults_keep_stored_blocks_readable(disk):
     layout = NewerLayout(**asdict(LAYOUT))
     fingerprint = NewerFingerprint(**asdict(FINGERPRINT))
     assert golden.describe_identity(layout, fingerprint) == snapshots.load("keys")["reference"]
@@ -63,7 +63,7 @@ def test_new_fields_at_their_defaults_keep_stored_data(disk):
     assert (snapshots.RELEASED / snapshots.FIRST / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
 
 
-def test_non_default_values_of_new_fields_keep_stored_data_apart(disk):
+def test_non_default_value_of_a_new_layout_or_fingerprint_field_hides_blocks_stored_without_it(disk):
     layout = NewerLayout(**asdict(LAYOUT), scale_bytes=4)
     fingerprint = NewerFingerprint(**asdict(FINGERPRINT), sparsity="2:4")
     assert block_keys("", fingerprint, 1, [1]) != block_keys("", FINGERPRINT, 1, [1])
@@ -72,7 +72,7 @@ def test_non_default_values_of_new_fields_keep_stored_data_apart(disk):
 
 
 @pytest.mark.parametrize("cls", [Layout, Fingerprint])
-def test_every_field_is_in_the_protobuf_message(cls):
+def test_every_layout_and_fingerprint_field_is_in_the_protobuf_message(cls):
     assert {field.name for field in fields(cls)} == set(getattr(types_pb2, cls.__name__).DESCRIPTOR.fields_by_name)
 
 
@@ -115,17 +115,17 @@ def test_newer_disk_format_is_refused_and_untouched(disk, old, new, cause):
     assert read_files(disk) == before
 
 
-def test_header_formatting_does_not_discard_the_disk(disk):
+def test_disk_blocks_survive_a_whitespace_change_in_the_index_header(disk):
     edit_header(disk, b'": ', b'":')
     assert count_blocks(disk) == golden.NUM_BLOCKS
 
 
-def test_fingerprint_dtype_is_not_hidden_by_layout_dtype(disk, caplog):
+def test_disk_blocks_are_not_reused_if_only_the_fingerprint_dtype_differs(disk, caplog):
     assert count_blocks(disk, fingerprint=replace(FINGERPRINT, dtype="float32, packed")) == 0
     assert "float32, packed" in caplog.text
 
 
-def test_description_longer_than_the_header_survives_a_restart(disk):
+def test_disk_blocks_survive_a_restart_if_the_model_fingerprint_is_longer_than_the_index_header(disk):
     stored = (disk / "index").read_bytes()[4096:]
     long = replace(FINGERPRINT, rope="1.0800000429153442," * 256)
     assert count_blocks(disk, fingerprint=long) == 0
@@ -134,7 +134,7 @@ def test_description_longer_than_the_header_survives_a_restart(disk):
     assert count_blocks(disk, fingerprint=replace(long, rope=long.rope + "2")) == 0
 
 
-async def test_newer_objects_are_neither_read_nor_deleted(tmp_path, monkeypatch):
+async def test_bucket_objects_of_a_newer_format_are_neither_read_nor_deleted(tmp_path, monkeypatch):
     (released,) = (snapshots.RELEASED / snapshots.FIRST / "reference/objects").iterdir()
     monkeypatch.setattr(records, "_VERSION", 2)  # The daemon's process still has version 1.
     newer = shutil.copytree(released, tmp_path / "objects" / folder_of(LAYOUT, FINGERPRINT))

@@ -33,7 +33,7 @@ def test_namespace_label_is_unchanged():
 
 @pytest.mark.parametrize("engine", golden.ENGINES)
 @pytest.mark.parametrize("tier", ["disk", "objects"])
-async def test_daemon_restores_blocks(tmp_path, release, engine, tier):
+async def test_daemon_restores_blocks_that_earlier_releases_stored(tmp_path, release, engine, tier):
     shutil.copytree(snapshots.RELEASED / release / engine / tier, tmp_path / tier)
     keys = golden.compute_keys(engine)
     async with golden.run_daemon(tmp_path, engine) as (daemon, worker):
@@ -54,7 +54,7 @@ async def test_daemon_restores_blocks(tmp_path, release, engine, tier):
 
 @pytest.mark.parametrize("tier", ["disk", "objects"])
 @pytest.mark.parametrize("release", snapshots.list_releases("client"))
-def test_client_restores_blocks(tmp_path, release, tier):
+def test_client_restores_blocks_that_earlier_releases_stored(tmp_path, release, tier):
     shutil.copytree(snapshots.RELEASED / release / "client" / tier, tmp_path / tier)
     deadline = time.monotonic() + 45
     with golden.open_client(tmp_path) as client:
@@ -65,7 +65,7 @@ def test_client_restores_blocks(tmp_path, release, tier):
 
 
 @pytest.mark.parametrize("engine", golden.ENGINES)
-def test_released_disk_records_are_read(release, engine):
+def test_disk_records_of_earlier_releases_are_readable(release, engine):
     data = (snapshots.RELEASED / release / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
     records = list(read_records(data))
     keys = golden.compute_keys(engine)
@@ -75,7 +75,7 @@ def test_released_disk_records_are_read(release, engine):
     assert b"".join(record.packed() for record in records) == data
 
 
-async def test_released_redis_entries_are_read(tmp_path, release):
+async def test_redis_entries_of_earlier_releases_are_readable(tmp_path, release):
     async with contextlib.AsyncExitStack() as stack:
         url = SingleRig(tmp_path, stack).url
         golden.restore_redis(url, snapshots.load("redis", release))

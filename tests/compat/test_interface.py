@@ -51,7 +51,7 @@ def covers(entry, name):
 
 
 @each_release
-def test_released_python_names_keep_working(observed, release):
+def test_python_names_of_earlier_releases_keep_working(observed, release):
     tables = snapshots.load_dissolved()
     dissolved = [entry for later in snapshots.RELEASES[snapshots.RELEASES.index(release) :] for entry in tables[later]]
     broken = find_broken_names(release, observed["python"])
@@ -59,13 +59,13 @@ def test_released_python_names_keep_working(observed, release):
 
 
 @each_release
-def test_every_exemption_is_needed(observed, release):
+def test_every_compatibility_exemption_covers_a_python_name_that_has_really_changed(observed, release):
     broken = [name for name, _ in find_broken_names(release, observed["python"])]
     assert_none(entry for entry in snapshots.load_dissolved()[release] if not any(covers(entry, name) for name in broken))
 
 
 @each_release
-def test_only_released_process_wiring_is_exempt_from_compatibility(release):
+def test_only_internal_wiring_of_earlier_releases_is_exempt_from_api_compatibility(release):
     released = [f"{name}.{member}" for name, members in snapshots.load("python", release).items() for member in members or [""]]
     for entry in snapshots.load_dissolved()[release]:
         assert f"{entry.partition(':')[0]}.".startswith(tuple(f"kvferry.{package}." for package in WIRING)), entry
@@ -78,7 +78,7 @@ def test_replacements_and_alias_targets_exist(observed):
 
 
 @each_release
-def test_released_commands_flags_and_variables_keep_working(observed, release):
+def test_commands_flags_and_environment_variables_of_earlier_releases_keep_working(observed, release):
     parsed = observed["options"][release]
     assert_none(
         change
@@ -89,7 +89,7 @@ def test_released_commands_flags_and_variables_keep_working(observed, release):
     )
 
 
-def test_released_variables_without_a_flag_keep_working():
+def test_flagless_environment_variables_of_earlier_releases_keep_working():
     assert native_allowed({"KVFERRY_NATIVE": "on"})
     assert not native_allowed({"KVFERRY_NATIVE": "off"})
     assert native_required({"KVFERRY_REQUIRE_CORE": "1"})
@@ -102,12 +102,12 @@ def test_help_and_version_flags_keep_working(flag, capsys):
 
 
 @pytest.mark.parametrize(("release", "section"), SNAPSHOTS)
-def test_interface_is_compatible_with_each_released_snapshot(observed, release, section):
+def test_public_interface_is_compatible_with_the_snapshot_of_each_earlier_release(observed, release, section):
     assert_none(snapshots.find_changes(snapshots.load(section, release), observed[section]))
 
 
 @pytest.mark.parametrize("mode", routes.ROUTES)
-def test_released_http_routes_keep_working(mode):
+def test_http_routes_of_earlier_releases_keep_working(mode):
     current = routes.describe_routes(mode)
     for release in snapshots.RELEASES:
         released = {name: route for name, route in snapshots.load("routes", release).items() if name.startswith(mode)}

@@ -114,12 +114,12 @@ def versions(tmp_path_factory, request):
     ],
     ids=str,
 )
-def test_later_releases_hand_off_to_and_from_the_current_one(versions, pair, kinds, tp_sizes, max_tp_size):
+def test_releases_after_the_first_hand_off_to_and_from_the_current_one(versions, pair, kinds, tp_sizes, max_tp_size):
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
 @pytest.mark.parametrize("commit", mark_commits(released.COMMITS[-1]))
-def test_later_releases_hand_off_under_mtls(tmp_path, commit):
+def test_releases_after_the_first_hand_off_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
         versions = Versions(tmp_path, commit, stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")
         for instance, kind in itertools.product(INSTANCES, ("staged", "client")):

@@ -120,28 +120,28 @@ def record_calls(monkeypatch, owner, name):
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("case", sharded.CASES)
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 8)])
-async def test_ranks_are_joined_into_whole_blocks(tmp_path, release, case, tier, num_blocks):
+async def test_per_rank_kv_shards_of_earlier_releases_are_joined_into_whole_blocks(tmp_path, release, case, tier, num_blocks):
     copy_recorded(tmp_path, case, tier, release=release)
     async with run_engine(tmp_path, case) as engine:
         assert await engine.count_hits() == num_blocks
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_recorded_formats_are_those_of_the_vllm_connector(release):
+def test_shard_fixtures_have_the_layout_and_fingerprint_recorded_from_the_vllm_connector(release):
     layout, fingerprint = sharded.describe_ranks(GQA)[1]
     recorded = snapshots.load("keys", release)["vllm second rank"]
     assert (layout.to_json(), fingerprint.to_json()) == (recorded["layout"], recorded["fingerprint"])
 
 
 @pytest.mark.parametrize("case", [GQA, MLA])
-async def test_ranks_are_joined_under_keys_with_a_lookahead(tmp_path, case):
+async def test_old_per_rank_shards_are_found_under_block_keys_that_also_cover_the_next_token(tmp_path, case):
     copy_recorded(tmp_path, case, "disk")
     keys = block_keys(sharded.NAMESPACE, sharded.describe_whole(case)[1], 4, sharded.TOKENS[1:], [b"lookahead" + bytes(4)])
     async with run_engine(tmp_path, case) as engine:
         assert await engine.count_hits(keys=tuple(keys), key_salt="lookahead 1;") == 9
 
 
-async def test_converted_blocks_are_written_in_the_new_format(tmp_path):
+async def test_blocks_joined_from_old_per_rank_shards_are_stored_again_as_whole_blocks(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits() == 10
@@ -156,7 +156,7 @@ async def test_converted_blocks_are_written_in_the_new_format(tmp_path):
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 8)])
-async def test_conversion_continues_a_cached_prefix(tmp_path, monkeypatch, tier, num_blocks):
+async def test_old_per_rank_shards_extend_a_prefix_that_is_already_in_memory(tmp_path, monkeypatch, tier, num_blocks):
     monkeypatch.setattr(chains, "_MAX_INLINE_TOKENS", 0)
     copy_recorded(tmp_path, GQA, tier)
     async with run_engine(tmp_path, GQA) as engine:
@@ -169,7 +169,7 @@ async def test_conversion_continues_a_cached_prefix(tmp_path, monkeypatch, tier,
         assert await engine.count_hits() == num_blocks
 
 
-async def test_prefix_ends_at_the_first_block_that_lacks_a_part(tmp_path):
+async def test_prefix_hit_ends_at_the_first_block_that_lacks_a_ranks_shard(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     corrupt_on_disk(tmp_path, 1, 5)
     async with run_engine(tmp_path, GQA) as engine:
@@ -177,7 +177,7 @@ async def test_prefix_ends_at_the_first_block_that_lacks_a_part(tmp_path):
         assert (await engine.read_status()).pool.cached == 5
 
 
-async def test_corrupt_object_is_a_miss_and_is_kept(tmp_path):
+async def test_corrupt_shard_in_the_object_store_is_a_miss_and_is_not_deleted(tmp_path):
     copy_recorded(tmp_path, GQA, "objects")
     flip_byte(path := locate_object(tmp_path, GQA, 1), 0)
     async with run_engine(tmp_path, GQA) as engine:
@@ -185,7 +185,7 @@ async def test_corrupt_object_is_a_miss_and_is_kept(tmp_path):
     assert path.exists()
 
 
-async def test_missing_part_of_a_block_is_read_from_another_rank_or_tier(tmp_path):
+async def test_missing_shard_of_a_block_is_read_from_another_rank_or_tier(tmp_path):
     copy_recorded(tmp_path, REPLICATED, "disk", "objects")
     for name in ("index", "blocks"):
         (tmp_path / "disk" / name).unlink()
@@ -196,7 +196,7 @@ async def test_missing_part_of_a_block_is_read_from_another_rank_or_tier(tmp_pat
         assert await engine.count_hits() == 10
 
 
-async def test_lookups_move_on_from_a_replica_without_objects(tmp_path):
+async def test_next_lookup_tries_another_mla_rank_if_the_first_has_no_shard_in_the_object_store(tmp_path):
     copy_recorded(tmp_path, MLA, "objects")
     locate_object(tmp_path, MLA, 0).unlink()
     async with run_engine(tmp_path, MLA) as engine:
@@ -204,7 +204,7 @@ async def test_lookups_move_on_from_a_replica_without_objects(tmp_path):
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 0)])
-async def test_skip_peer_fetch_excludes_objects(tmp_path, tier, num_blocks):
+async def test_skip_peer_fetch_also_skips_old_shards_in_the_object_store(tmp_path, tier, num_blocks):
     copy_recorded(tmp_path, GQA, tier)
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(skip_peer_fetch=True) == num_blocks
@@ -219,14 +219,14 @@ async def test_per_rank_blocks_are_not_served_for_keys_with_another_salt_or_inpu
         assert await engine.count_hits(keys=engine.keys[:4] + keys[4:]) == 4  # An image in the fifth block.
 
 
-async def test_only_blocks_with_tokens_are_converted(tmp_path):
+async def test_old_shards_hit_only_as_far_as_the_lookup_supplies_token_ids(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(token_ids=b"") == 0
         assert await engine.count_hits(token_ids=PACKED_TOKENS[:47]) == 2
 
 
-async def test_request_without_tokens_does_not_make_a_concurrent_one_miss(tmp_path):
+async def test_lookup_without_token_ids_does_not_make_a_concurrent_lookup_miss_old_shards(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         _, num_hits = await asyncio.gather(engine.count_hits("a/prefill", token_ids=b""), engine.count_hits("b/prefill"))
@@ -240,7 +240,7 @@ async def test_per_rank_stores_that_lack_some_kv_heads_are_ignored(tmp_path, cap
     assert "cannot be converted" in caplog.text
 
 
-async def test_miss_without_old_data_costs_one_run_of_hashes_and_one_lookup(tmp_path, monkeypatch):
+async def test_search_for_old_shards_that_do_not_exist_hashes_and_looks_up_only_the_start_of_the_prompt(tmp_path, monkeypatch):
     hashed = record_calls(monkeypatch, chains, "hash_prompt")
     lookups = record_calls(monkeypatch, bucket.Bucket, "has")
     async with run_engine(tmp_path, REPLICATED) as engine:

@@ -41,7 +41,7 @@ def hybrid(open_store, release):
 
 
 @pytest.mark.parametrize("case", stores.VALUE_CLIENTS)
-def test_released_values_are_read(open_store, case):
+def test_values_stored_by_earlier_releases_are_readable(open_store, case):
     keys = list(stores.VALUE_SIZES)
     with stores.open_values(open_store(f"values-{case}"), case) as client:
         wait_until(lambda: None not in client.lookup_values(keys))
@@ -64,13 +64,13 @@ def test_mooncake_values_are_read_and_removed_by_tenant(open_store):
 
 
 @pytest.mark.parametrize("release", snapshots.list_releases("disk_indexes.json"))
-def test_released_disk_indexes_keep_their_meaning(release):
+def test_disk_indexes_of_earlier_releases_decode_to_their_recorded_contents(release):
     assert stores.describe_indexes(snapshots.RELEASED / release) == snapshots.load("disk_indexes", release)
 
 
 @pytest.mark.parametrize("case", stores.SHARED_SPECS)
 @pytest.mark.parametrize(("tier", "num_tokens"), [("disk", len(stores.TOKENS)), ("objects", 32)])
-def test_released_shared_pools_are_read(open_store, case, tier, num_tokens):
+def test_shared_store_pools_of_earlier_releases_are_readable(open_store, case, tier, num_tokens):
     sidecar = open_store(case, tier)
     with contextlib.ExitStack() as stack:
         for rank in reversed(range(stores.SHARED_SPECS[case].tp_size)):
@@ -85,19 +85,19 @@ def test_recorded_pools_are_striped_over_several_disk_directories(release, name,
     assert [len(list(read_records(path.read_bytes()[DESCRIPTION_BYTES:]))) for path in indexes] == counts
 
 
-def test_released_hybrid_model_prefixes_and_their_states_still_hit(hybrid):
+def test_hybrid_model_prefixes_and_states_stored_by_earlier_releases_still_hit(hybrid):
     engine, prompts = hybrid
     wait_until(lambda: [engine.count_hits(keys) for prompt in prompts for keys in prompt] == [4, 3] * 3)
     assert engine.worker.status().disk.damaged == 0
 
 
-def test_tail_is_evicted_with_its_prefix(hybrid):
+def test_evicting_a_hybrid_models_prefix_also_evicts_its_window_and_state_blocks(hybrid):
     engine, (*_, (chain, tail)) = hybrid
     assert engine.worker.sidecar.call(api.EVICT_PROMPT, chain[-1].hex(), POOL) == 7
     assert engine.worker.probe(chain + tail) == [False] * 7
 
 
-def test_released_pins_are_restored(hybrid, release):
+def test_blocks_pinned_by_earlier_releases_are_still_pinned(hybrid, release):
     engine, ((chain, tail), *_) = hybrid
     prefixes = snapshots.load("hybrid", release)["prefixes"]
     assert sorted(str(pin) for _, pin in prefixes.values()) == ["None", "hard", "soft"]

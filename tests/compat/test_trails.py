@@ -20,20 +20,20 @@ def build_undisturbed(api):
 
 
 @pytest.mark.parametrize("api", trails.EVENTS)
-def test_response_of_a_released_engine_resumes(release, api):
+def test_stream_begun_on_an_engine_of_an_earlier_release_resumes_on_current_code(release, api):
     response = snapshots.load("trails", release)[api]["response"]
     assert SILENT_HEAD.decode() in response
     assert trails.resume(api, response, computation=COMPUTATION) == build_undisturbed(api)
 
 
 @pytest.mark.parametrize("api", trails.EVENTS)
-def test_trail_of_a_released_router_resumes(release, api):
+def test_stream_recorded_by_a_router_of_an_earlier_release_resumes_on_current_code(release, api):
     recorded = snapshots.load("trails", release)[api]
     rest = trails.relay(trails.serve(api, recorded["trail"], computation=COMPUTATION))
     assert recorded["events"] + rest["events"] == build_undisturbed(api)
 
 
-def test_release_resumes_current_responses(release, tmp_path):
+def test_earlier_release_resumes_streams_begun_on_current_code(release, tmp_path):
     responses = {api: trails.serve(api, computation=COMPUTATION) for api in trails.EVENTS}
     assert all(COMPUTATION.weights in response for response in responses.values())
     command = [*released.check_out(tmp_path / release, release), sys.executable, "-P", trails.__file__, "resume"]

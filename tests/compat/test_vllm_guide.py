@@ -65,7 +65,7 @@ print(json.dumps([probe.to_plain(probe.parse_command(tuple(line.split()))) for l
 """
 
 
-def test_command_lines_parse():
+def test_documented_vllm_guide_command_lines_still_parse():
     configs = json.loads(subprocess.check_output([sys.executable, "-c", PARSE, *COMMANDS], cwd=routes.ROOT))
     for (line, expected), config in zip(COMMANDS.items(), configs, strict=True):
         assert isinstance(config, dict), f"{line}: {config}"

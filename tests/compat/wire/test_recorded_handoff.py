@@ -84,7 +84,7 @@ def test_tags_and_fields_are_kept_and_new_fields_are_optional(path):
 
 
 @each_record
-def test_recorded_frames_mean_the_same_with_or_without_later_fields(path):
+def test_recorded_frames_decode_the_same_with_or_without_fields_of_a_later_version(path):
     for name, recorded in json.loads(path.read_text())["frames"].items():
         frame = bytes.fromhex(recorded)
         assert int.from_bytes(frame[:4], "little") == len(frame) - 4

@@ -42,7 +42,7 @@ def test_recorded_messages_keep_their_meaning(path: Path) -> None:
 
 
 @each_record
-def test_released_versions_can_read_current_messages(path: Path) -> None:
+def test_earlier_releases_can_read_current_messages(path: Path) -> None:
     """No number, type or method of its has another meaning; and all that its greetings had, ours have."""
     record = json.loads(path.read_text())
     now = schema()
