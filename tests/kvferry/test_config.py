@@ -32,14 +32,14 @@ def test_flags_override_variables_which_override_defaults() -> None:
     assert (config.prefill, config.decode, config.port) == (2, 4, 8000)
 
 
-def test_the_variables_of_kvferry_up_are_not_urls_for_its_router() -> None:
+def test_router_does_not_read_the_instance_count_variables_of_kvferry_up_as_urls() -> None:
     ups = {"KVFERRY_PREFILL": "2", "KVFERRY_DECODE": "1"}
     assert parse(RouterConfig, [], ups, prog="kvferry router") == RouterConfig()
     config = parse(RouterConfig, ["--decode=http://d:1/v1/,https://e"], ups | {"KVFERRY_PREFILL_URLS": "http://p"}, prog="p")
     assert (config.prefill, config.decode) == (("http://p",), ("http://d:1", "https://e"))
 
 
-def test_kubernetes_variable_of_a_service_named_kvferry_is_no_port() -> None:
+def test_variable_that_kubernetes_injects_for_a_kvferry_service_is_not_read_as_the_port_option() -> None:
     assert parse(RouterConfig, [], {"KVFERRY_PORT": "tcp://10.96.3.7:8000"}, prog="kvferry router").port == 8000
     assert parse(RouterConfig, [], {"KVFERRY_PORT": "8001"}, prog="kvferry router").port == 8001
     with pytest.raises(ConfigError, match="KVFERRY_PORT cannot be 'http"):
@@ -168,7 +168,7 @@ def test_a_list_round_trips_to_a_child_process() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["acme", "acme=", "acme=0", "acme=-1", "acme=inf", "acme=nan", "acme=much"])
-def test_a_weight_must_be_positive(wrong: str) -> None:
+def test_bandwidth_weight_must_be_positive(wrong: str) -> None:
     with pytest.raises(ConfigError, match="--bandwidth"):
         parse(DaemonConfig, [*to_arguments(DAEMON), f"--bandwidth={wrong}"], {}, prog="kvferry daemon")
 

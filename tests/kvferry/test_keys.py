@@ -14,7 +14,9 @@ TOKENS = st.lists(st.integers(0, 2**32 - 1), max_size=80)
 
 
 @given(TOKENS, TOKENS, st.integers(1, 20))
-def test_keys_match_exactly_as_far_as_the_tokens_do(ours: list[int], theirs: list[int], block_tokens: int) -> None:
+def test_block_keys_of_two_prompts_match_exactly_for_their_common_token_prefix(
+    ours: list[int], theirs: list[int], block_tokens: int
+) -> None:
     common = 0
     while common < min(len(ours), len(theirs)) and ours[common] == theirs[common]:
         common += 1
@@ -25,7 +27,7 @@ def test_keys_match_exactly_as_far_as_the_tokens_do(ours: list[int], theirs: lis
 
 
 @given(st.text(max_size=8), st.text(max_size=8), st.lists(st.integers(0, 9), min_size=8, max_size=16))
-def test_namespaces_never_match(one: str, other: str, tokens: list[int]) -> None:
+def test_block_keys_differ_between_namespaces(one: str, other: str, tokens: list[int]) -> None:
     a = block_keys(Namespace(one), MODEL, 4, tokens)
     b = block_keys(Namespace(other), MODEL, 4, tokens)
     assert bool(set(a) & set(b)) == (one == other)
@@ -41,7 +43,7 @@ def test_every_field_of_the_fingerprint_changes_the_keys() -> None:
         assert other.digest() != MODEL.digest()
 
 
-def test_block_sizes_and_extra_keys_never_match() -> None:
+def test_block_keys_differ_between_block_sizes_and_between_extra_keys() -> None:
     tokens = [1] * 16
     plain = set(block_keys(Namespace(""), MODEL, 4, tokens))
     assert not plain & set(block_keys(Namespace(""), MODEL, 8, tokens))

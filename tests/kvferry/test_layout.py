@@ -83,7 +83,7 @@ def test_pipeline_rank_holds_its_share_of_the_layers() -> None:
 
 
 @given(any_layouts())
-def test_json_round_trip(layout: Layout) -> None:
+def test_layout_round_trips_through_json(layout: Layout) -> None:
     assert Layout.from_json(layout.to_json()) == layout
 
 
@@ -173,20 +173,20 @@ def test_each_incompatible_field_is_named(other: Layout, said: str) -> None:
     assert [str(difference) for difference in differences(WHOLE, other)] == [said]
 
 
-def test_a_latent_is_incompatible_with_full_heads() -> None:
+def test_mla_latent_layout_is_incompatible_with_a_per_head_layout() -> None:
     heads = Layout(4, 1, 1, 64, DType.BFLOAT16, 16)
     latent = replace(heads, kind=Kind.LATENT)
     assert [str(difference) for difference in differences(heads, latent)] == ["kind: heads here, latent there"]
     assert differences(latent, replace(latent, tp_size=8, tp_rank=5, head_copies=8)) == []
 
 
-def test_all_differences_are_named_at_once() -> None:
+def test_layout_mismatch_error_lists_all_differences_at_once() -> None:
     other = replace(WHOLE, heads=9, head_dim=1, dtype=DType.FLOAT32)
     assert [difference.field for difference in differences(WHOLE, other)] == ["heads", "head_dim", "dtype"]
 
 
 @given(LAYOUTS, st.integers(0, 200))
-def test_sized_returns_as_many_blocks_as_fit(layout: Layout, extra: int) -> None:
+def test_layout_sized_to_a_byte_budget_has_as_many_blocks_as_fit(layout: Layout, extra: int) -> None:
     pool_bytes = layout.pool_bytes + extra
     sized = layout.sized(pool_bytes)
     assert sized.pool_bytes <= pool_bytes < sized.pool_bytes + layout.block_bytes

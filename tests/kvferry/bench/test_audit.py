@@ -15,7 +15,7 @@ def test_fp8_is_rounded_as_torch_does():
 
 
 @pytest.mark.extended
-def test_hybrid_has_no_false_alarm_and_no_missed_fault(capsys):
+def test_kv_audit_of_a_hybrid_model_has_no_false_alarm_and_misses_no_injected_fault(capsys):
     assert main(["bench", "audit", "--model=random-hybrid", "--precision=fp8-kv", "--prompts=1", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["honest"] == {"right": 12}

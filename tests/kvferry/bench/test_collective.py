@@ -27,7 +27,7 @@ sys.exit(main())
 """
 
 
-def test_report_counts_wrong_elements(tmp_path):
+def test_benchmark_report_counts_wrong_elements_in_the_result_of_a_collective(tmp_path):
     flags = ["--backend=gloo", "--sizes=1K,64K", "--iters=2", "--hidden-size=16", "--probe-bytes=1K", f"--plot={tmp_path}/a.svg"]
     flags += ["--with-kv-traffic", "--kv-bytes=256K", "--kv-rates=50Mbit", "--kv-path=tcp"]
     with socket.socket() as reserved:

@@ -122,7 +122,7 @@ def test_rdma_without_a_device_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("peer", "package"), [("nixl", "nixl-cu12"), ("mooncake", "mooncake-transfer-engine-non-cuda")])
-def test_a_peer_that_is_not_installed_is_named_with_the_extra(peer: str, package: str) -> None:
+def test_missing_competitor_library_is_reported_with_the_pip_extra_that_installs_it(peer: str, package: str) -> None:
     hide = "import sys; sys.modules.update(nixl_cu12=None, mooncake=None); from kvferry.cli import main; sys.exit(main())"
     command = [sys.executable, "-c", hide, "bench", "transfer", f"--peer={peer}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -10,7 +10,7 @@ import pytest
 from kvferry.cli import main
 
 
-def test_both_directions_are_measured_beside_bare_requests(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_disk_tier_reads_and_writes_are_measured_beside_raw_disk_io(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "disk", f"--disk-dir={tmp_path}", "--total=8MiB", "--rounds=2", "--index-blocks=500", "--json"]) == 0
     results = json.loads(capsys.readouterr().out)
     rows = results["rows"]

@@ -12,7 +12,7 @@ from kvferry.bench.fleet.command import _ROWS
 
 
 @pytest.mark.slow
-def test_fleet_benchmark_measures_every_row() -> None:
+def test_fleet_benchmark_reports_every_one_of_its_measurements() -> None:
     flags = ["--instances=4", "--cache-tokens=10000", "--open-streams=3", "--other-blocks=1000", "--duration=0.2", "--json"]
     results = json.loads(subprocess.check_output([sys.executable, "-m", "kvferry.cli", "bench", "fleet", *flags], timeout=300))
     assert results.keys() == {"instances", *_ROWS}

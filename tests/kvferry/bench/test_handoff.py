@@ -61,7 +61,7 @@ def test_verification_finds_wrong_and_stray_bytes(model, page_bytes):
         transfer(senders=sources[::-1])
 
 
-def test_meter_counts_other_threads_but_not_the_benchmark():
+def test_cpu_meter_counts_background_threads_but_not_the_benchmarks_own_work():
     output = subprocess.check_output([sys.executable, Path(__file__).with_name("metered_work.py")])
     idle, busy = (Usage(*each) for each in json.loads(output))
     assert idle.cpu_seconds < 0.04
@@ -70,7 +70,7 @@ def test_meter_counts_other_threads_but_not_the_benchmark():
     assert busy.num_wakeups >= 100
 
 
-def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):
+def test_cpu_costs_are_per_handoff_and_ratios_compare_with_the_best_competing_library(capsys):
     case = Case(BenchModel.LLAMA, BenchPath.NOOP, 1, 10**6, {})
     for contender, cpu in ((Contender("kvferry"), 0.002), (Contender("kvferry", True), 0.003), (Contender("baseline"), 0.008)):
         for dispatch in Dispatch:
@@ -91,7 +91,7 @@ def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):
     assert ("NO PAYLOAD MOVED" in output, "busy-polls" in output, "target" in output.lower()) == (True, True, False)
 
 
-def test_benchmark_verdicts_use_the_worst_model_and_sidecar():
+def test_performance_targets_are_judged_by_the_worst_result_among_models_and_sidecars():
     row = Row("llama-70b-tp8", "tcp", 64 << 20, 3.8, 4.0, {"kvferry": 4.0}, 2.0, 0.5, (150, 90), (1, 2), (1, 1), (1, 1), {})
     rows = [row, replace(row, model="deepseek-mla", sequential_gbps=2.0), replace(row, path="noop", raw_gbps={}, notify_ms=1.5)]
     verdicts = [(0.5, False), (1.0, True), (0.5, True), (1.5, False), (90, False), (2, True)]
@@ -113,7 +113,7 @@ def test_baseline_run_imports_the_old_checkout_except_for_the_benchmark_drivers(
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS[1:])  # The first release has no `bench handoff`.
-def test_rank_driver_can_be_imported_on_a_released_baseline(tmp_path, commit):
+def test_benchmark_rank_driver_can_be_imported_with_an_earlier_release_as_the_baseline(tmp_path, commit):
     checkout = tmp_path / "checkout"
     prefix = released.check_out(checkout, commit)
     code = "import inspect; from kvferry.bench.handoff.drivers import rank; print(inspect.getfile(rank.TransferAgent))"
@@ -123,14 +123,14 @@ def test_rank_driver_can_be_imported_on_a_released_baseline(tmp_path, commit):
 
 
 @pytest.mark.parametrize(("flag", "message"), [("--baseline=/nowhere", "not a checkout"), ("--totals=100TiB", "fit in memory")])
-def test_impossible_runs_are_refused(flag, message, capsys):
+def test_handoff_benchmark_refuses_options_that_it_cannot_run(flag, message, capsys):
     assert main(["bench", "handoff", flag]) == 2
     assert message in capsys.readouterr().err
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_command_measures_a_real_and_the_noop_path():
+def test_handoff_benchmark_measures_shared_memory_and_the_noop_transport():
     rows = run("--paths=shm,noop", "--models=llama-70b-tp8", "--totals=5MiB")["rows"]
     assert [(row["path"], row["total"], [*row["raw_gbps"]]) for row in rows] == [
         ("shm", 5 << 20, ["kvferry"]),
@@ -143,7 +143,7 @@ def test_command_measures_a_real_and_the_noop_path():
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_command_measures_the_rdma_device_path_beside_the_arena():
+def test_handoff_benchmark_compares_direct_device_rdma_with_transfer_from_host_memory():
     result = run("--paths=noop", "--models=llama-70b-tp8", "--totals=5MiB", "--device-path=rdma")
     assert [row["direct_path"] for row in result["rows"]] == ["", "rdma"]
     assert [(each["measure"], each["numerator"], each["denominator"]) for each in result["ratios"]] == [
@@ -153,7 +153,7 @@ def test_command_measures_the_rdma_device_path_beside_the_arena():
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_command_measures_several_staged_ranks_beside_a_baseline_and_nixl():
+def test_handoff_benchmark_compares_staged_multi_rank_costs_with_a_baseline_checkout_and_nixl():
     peers = ["--peer=nixl-tuned"] if find_spec("nixl_cu12") else []
     options = ("--paths=tcp", "--models=deepseek-mla-h100", "--totals=1,2", "--ranks=2", "--staged-only", f"--baseline={ROOT}")
     costs = run(*options, *peers)["costs"]
@@ -166,7 +166,7 @@ def test_command_measures_several_staged_ranks_beside_a_baseline_and_nixl():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
-def test_command_measures_the_nixl_device_path_beside_nixl():
+def test_handoff_benchmark_compares_kvferry_over_nixl_with_plain_nixl():
     result = run("--paths=shm", "--models=llama-70b-tp8", "--totals=5MiB", "--device-path=staged,nixl", "--peer=nixl-tuned")
     assert [(row["is_staged"], row["direct_path"], row["notify_ms"] is None) for row in result["rows"]] == [
         (False, "", False),

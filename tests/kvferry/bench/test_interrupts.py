@@ -38,7 +38,7 @@ def test_cleanup_completes_despite_a_second_signal(number: signal.Signals) -> No
     assert run(number, "SIG_DFL", 60) == ["cleaned up", "interrupted"]
 
 
-def test_ctrl_c_still_interrupts() -> None:
+def test_ctrl_c_interrupts_a_benchmark() -> None:
     assert run(signal.SIGINT, "SIG_IGN", 60) == ["cleaned up", "interrupted"]
 
 

@@ -36,7 +36,7 @@ def test_benchmark_options_accept_ordinary_spellings(name, flag, field, value):
 
 
 @pytest.mark.parametrize("flags", ["--sweep --peer=nixl", "--paths=shm --peer=mooncake", "--paths=rdma --baseline"])
-def test_skipped_contender_is_reported(flags, capsys):
+def test_transfer_benchmark_warns_about_an_option_that_has_no_effect(flags, capsys):
     parse(_BENCHES["transfer"].config, flags.split(), {}, prog="transfer")
     assert "has no effect" in capsys.readouterr().err
 

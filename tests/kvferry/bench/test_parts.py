@@ -78,7 +78,7 @@ def test_workload_is_deterministic_disjoint_and_stays_in_its_half_of_the_region(
 
 
 @given(total=st.integers(1, 1 << 32), sizes=st.lists(st.sampled_from([64, 4096, 65536, 1 << 20]), min_size=1))
-def test_regions_hold_a_transfer_in_each_half_in_whole_pages(total: int, sizes: list[int]) -> None:
+def test_benchmark_buffers_are_whole_pages_and_fit_a_transfer_in_each_half(total: int, sizes: list[int]) -> None:
     half, rest = divmod(region_bytes(total, sizes), 2)
     assert rest == 0
     assert half >= 2 * total
@@ -105,7 +105,7 @@ def test_validation_passes_an_intact_transfer(regions: Regions, op: Op, pattern:
 
 
 @pytest.mark.parametrize("op", Op)
-def test_one_wrong_byte_is_caught(regions: Regions, op: Op) -> None:
+def test_transfer_validation_catches_one_wrong_byte(regions: Regions, op: Op) -> None:
     task = work(op)
     destination = regions.initiator.array if op is Op.READ else regions.target.array
     _, put = task.sides()
@@ -119,14 +119,14 @@ def test_one_wrong_byte_is_caught(regions: Regions, op: Op) -> None:
             check.verify()
 
 
-def test_a_missing_page_is_caught(regions: Regions) -> None:
+def test_transfer_validation_catches_a_missing_page(regions: Regions) -> None:
     carry_out(regions, work())  # an earlier round's bytes do not pass for this one's
     check = regions.before(work())
     with pytest.raises(WrongBytesError, match="32 of 32 pages are wrong, the first is page 0, which was never written"):
         check.verify()
 
 
-def test_a_write_beside_a_page_is_caught(regions: Regions) -> None:
+def test_transfer_validation_catches_a_write_outside_the_target_pages(regions: Regions) -> None:
     task = work()
     _, put = task.sides()
     beside = next(
@@ -139,7 +139,7 @@ def test_a_write_beside_a_page_is_caught(regions: Regions) -> None:
         check.verify()
 
 
-def test_a_changed_source_is_caught(regions: Regions) -> None:
+def test_transfer_validation_catches_a_changed_source_buffer(regions: Regions) -> None:
     regions.initiator.array[12345] ^= 1
     try:
         with pytest.raises(WrongBytesError, match="source pages were modified"):
@@ -165,7 +165,9 @@ def plan(regions: Regions, directory: FilePath, path: Path) -> ChildSpec:
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
-def test_a_pair_transfers_both_ways_and_reports_its_time(regions: Regions, tmp_path: FilePath, path: Path) -> None:
+def test_benchmark_process_pair_reads_and_writes_correctly_and_reports_its_timing(
+    regions: Regions, tmp_path: FilePath, path: Path
+) -> None:
     pair = Pair(plan(regions, tmp_path, path))
     try:
         for number, op in enumerate(Op):
@@ -227,7 +229,7 @@ def row(impl: str, op: str, gbps: float | None, cpu: float, p50: float) -> Row:
     return Row(impl, "shm", op, "scattered", SIZE, 1 << 20, gbps, cpu, p50, p50, 5, 1.0, 1.0)
 
 
-def test_ratios_take_the_worse_of_read_and_write() -> None:
+def test_comparison_with_another_library_reports_the_worse_of_the_read_and_write_ratios() -> None:
     rows = [
         row("kvferry", "read", 8.0, 0.1, 5.0),
         row("kvferry", "write", 6.0, 0.4, 4.0),
@@ -241,7 +243,7 @@ def test_ratios_take_the_worse_of_read_and_write() -> None:
     assert found.p50 == pytest.approx(0.5)
 
 
-def test_recommended_streams_are_the_fewest_near_the_best_for_each_size() -> None:
+def test_recommended_stream_count_is_the_lowest_with_nearly_the_best_throughput_for_each_size() -> None:
     rates: dict[int, dict[int, tuple[float | None, float | None]]] = {
         4096: {1: (1.0, 8.0), 2: (3.9, 8.0), 4: (4.0, 8.0), 8: (4.1, 7.0)},
         65536: {1: (9.6, 9.6), 2: (9.4, 9.4), 4: (10.0, 10.0), 8: (None, None)},
@@ -265,7 +267,7 @@ def test_result_row_reports_the_medians_of_its_samples() -> None:
     assert found.p99_us == pytest.approx(100)
 
 
-def test_a_contender_that_dies_is_dropped_and_the_others_continue(tmp_path: FilePath) -> None:
+def test_a_benchmarked_implementation_that_dies_is_dropped_and_the_others_continue(tmp_path: FilePath) -> None:
     config = BenchConfig(sizes=(SIZE,), total=64 * SIZE, rounds=2)
     conductor = Runner(config, Regions(region_bytes(config.total, config.sizes)), tmp_path)
     steps = 0

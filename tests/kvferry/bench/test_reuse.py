@@ -18,7 +18,7 @@ BLOCK_TOKENS = 16
 
 @pytest.mark.e2e
 @pytest.mark.timeout(750)
-def test_a_second_turn_is_read_from_a_peer(tmp_path: Path) -> None:
+def test_kv_for_a_second_conversation_turn_is_read_from_a_peer_node(tmp_path: Path) -> None:
     """Other tokens than without reading would end the command with an error."""
     model = tiny_llama(tmp_path / "model", seed=3)
     slowly = "--chunk-tokens=2"  # so that reading pays on a busy machine too

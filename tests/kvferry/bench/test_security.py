@@ -7,7 +7,7 @@ from kvferry.bench.security.cluster import Timing
 from kvferry.bench.security.command import summarize
 
 
-def test_cost_is_the_median_difference_within_pairs():
+def test_mtls_overhead_is_the_median_difference_between_paired_plaintext_and_secured_timings():
     steady = (Timing(0.004, 0.008), Timing(0.005, 0.010))
     stalled = (Timing(1.005, 1.0), Timing(0.005, 0.010))
     rounds = [[steady, steady], [stalled]]

@@ -21,7 +21,7 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import Cluster
 
 
-def test_round_spans_first_request_to_last_response() -> None:
+def test_rates_of_a_benchmark_round_are_measured_from_its_first_request_to_its_last_response() -> None:
     saved = {"start_times": [10.0, 11.0], "latencies": [1.0, 3.0], "ttfts": [0.5, 1.5], "itls": [[0.1, 0.3], [0.2, 0.8, 0.5]]}
     used = [(8.0, 100.0), (12.0, 104.0), (16.0, 104.0)]  # a second each until 12, then nothing
     found = Round.of(saved, used)
@@ -67,7 +67,7 @@ async def test_warm_up_retries_and_names_the_failed_setup(
         ("kvferry-split", "idle"),
     ],
 )
-def test_setups_have_equal_engines_and_only_one_splits_prefill(setup, mode, tmp_path, monkeypatch):
+def test_compared_deployments_have_identical_engines_and_only_one_uses_split_prefill(setup, mode, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     specs = build_processes(VllmSetup(setup), BenchVllmConfig(prefill=2), tmp_path, tmp_path, 8000)
     (arguments,) = [spec.arguments[1:] for spec in specs if spec.name == "router"]

@@ -67,11 +67,11 @@ def test_default_sessions_are_four_times_the_cache_and_fit_into_the_store(tmp_pa
     assert workload.num_tokens * memory.token_bytes < 0.8 * memory.store_bytes
 
 
-def test_ended_sessions_do_not_count_as_open():
+def test_peak_token_count_of_open_sessions_excludes_sessions_that_have_ended():
     assert TWO_SESSIONS.max_open_tokens == 3 + 3 + 9
 
 
-def test_under_pressure_sessions_come_and_go_and_overflow_the_store(tmp_path):
+def test_memory_pressure_workload_starts_and_ends_sessions_and_overflows_the_store(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"num_hidden_layers": 32, "hidden_size": 1024, "num_attention_heads": 8}))
     config = replace(CONFIG, pressure=True, sessions=60)
     workload = draw_workload(config)
@@ -84,7 +84,7 @@ def test_under_pressure_sessions_come_and_go_and_overflow_the_store(tmp_path):
     assert workload.max_context <= memory.cache_tokens < memory.store_bytes / memory.token_bytes
 
 
-def test_under_pressure_sessions_pause_like_those_of_the_agent_trace():
+def test_memory_pressure_workload_pauses_sessions_like_the_agent_trace():
     turns = draw_workload(replace(CONFIG, pressure=True, sessions=300, turns=12, tool_tokens=1)).turns
     times = {(turn.session, turn.number): turn.seconds for turn in turns}
     assert list(times.values()) == sorted(times.values())

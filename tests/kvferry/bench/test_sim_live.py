@@ -20,7 +20,7 @@ async def post(url, path="/v1/completions", **body):
         return await response.json()
 
 
-async def test_both_protocols_use_one_prefix_cache():
+async def test_mock_engine_shares_one_prefix_cache_between_the_vllm_and_sglang_protocols():
     async with MockCluster(SPEC).serve() as cluster:
         prefill, decode = cluster.urls.values()
         first, _ = await asyncio.gather(*(post(url, prompt="text" * 600, bootstrap_room=7) for url in (prefill, decode)))

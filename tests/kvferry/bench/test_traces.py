@@ -93,7 +93,7 @@ def replay(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-def test_variant_gives_the_right_hit_ratios(name, replay):
+def test_every_file_format_of_a_trace_gives_the_same_hit_ratios(name, replay):
     result = replay(VARIANTS[name])
     ratios = {row["policy"]: row["hit_ratio"] for row in result["rows"]}
     assert (result["requests"], result["asked"]) == (3, 10)

@@ -72,7 +72,7 @@ class MockSetup:
         return web.Response(text="".join(lines) + f"vllm:prompt_tokens_total {sources.total()}\n")
 
 
-async def test_run_interleaves_setups_and_leaves_out_flawed_turns(capsys, monkeypatch):
+async def test_turn_benchmark_interleaves_deployments_and_excludes_turns_that_were_not_disaggregated(capsys, monkeypatch):
     monkeypatch.setattr("kvferry.bench.turns.contender._POLL_SECONDS", 1e-4)
     config = BenchTurnsConfig(apis=(Api.IDS, Api.MESSAGES), cached_tokens=(3000,), new_tokens=128, turns=3, tpot_seconds=0.05)
     faults = {Setup.SINGLE: {}, Setup.KVFERRY: {2: "corrupt"}, Setup.PEER: {3: "recompute", 4: "break"}}
@@ -151,19 +151,19 @@ def test_only_generated_text_counts_as_tokens(opening, wrap, last):
         ({}, {"cached": 0, "received": 9999}, "warm", "the decode cache was not warm"),
     ],
 )
-def test_counters_decide_whether_a_turn_counts(prefill, decode, cache, flaw):
+def test_engine_token_counters_decide_whether_a_turn_is_a_valid_benchmark_sample(prefill, decode, cache, flaw):
     usual = {"prompt": 10_000, "cached": 9700, "received": 299, "computed": 1}
     assert find_flaw(usual | prefill, usual | decode, 256, DecodeCache(cache)) == flaw
 
 
 @pytest.mark.parametrize(("sent_mb", "flaw"), [(0.05, ""), (0, "not split")])
-def test_sglang_turn_counts_only_if_kv_was_sent(sent_mb, flaw):
+def test_sglang_turn_is_a_valid_sample_only_if_kv_was_sent(sent_mb, flaw):
     tokens = 'sglang:prompt_tokens_total{is_streaming="true"} 10000\nsglang:cached_tokens_total{cache_source="device"} 9700\n'
     prefill = parse_counters(f"{tokens}sglang:kv_transfer_total_mb_sum {sent_mb}\n")
     assert find_flaw(prefill, parse_counters(tokens), 256, DecodeCache.WARM) == flaw
 
 
-def test_comparisons_pair_the_same_turns():
+def test_latency_ratios_between_deployments_compare_the_same_conversation_turns():
     def list_turns(ttft, tpot):
         return [
             Turn("", [speed * ttft, *[100] * 40, 100 + speed * tpot], "", {}, Pause(0, {}), {}, {}, {}) for speed in range(1, 9)
@@ -188,7 +188,7 @@ def test_engines_get_the_same_tokenizer_and_gpus_of_their_own(engine, fastokens,
     assert {bool(switches & {*spec.arguments, *spec.environment}) for spec in engines} == {fastokens}
 
 
-def test_cpu_time_of_a_sidecar_is_not_counted_as_the_engines():
+def test_sidecar_cpu_time_is_not_attributed_to_its_engine():
     script = "import sys, time\nwhile time.process_time() < 0.05: pass\nprint(flush=True)\nsys.stdin.read()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-Sc", script, "daemon"], start_new_session=True, **pipes) as sidecar:

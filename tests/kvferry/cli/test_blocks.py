@@ -63,7 +63,9 @@ def numbers(held: dict[str, Any]) -> set[int]:
     return {number for part in held["ranges"] for number in range(part["first"], part["first"] + part["blocks"])}
 
 
-async def test_each_held_block_has_its_request_stage_and_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_blocks_command_lists_held_blocks_with_their_request_and_filters_by_request(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with scene(tmp_path) as world:
         assert world.daemon.info is not None
         control = f"--daemon={world.daemon.info.control}"
@@ -91,7 +93,9 @@ async def test_each_held_block_has_its_request_stage_and_end(tmp_path: Path, cap
         assert "quarantined" in counts
 
 
-async def test_a_dead_daemon_hides_no_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_blocks_command_still_lists_live_sidecars_if_one_is_unreachable(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with scene(tmp_path) as world:
         assert world.daemon.info is not None
         nobody = f"unix:{tmp_path / 'nobody'}"
@@ -162,7 +166,7 @@ async def test_options_accept_ordinary_spellings(tmp_path, capsys):
     ("typed", "expected"),
     [("3F9C02B1", "3f9c02b1"), (" 3f9c02b1\n", "3f9c02b1"), ("0x3f9c02b1", "3f9c02b1"), (" Some Text\n", " Some Text\n")],
 )
-def test_keys_are_normalized_and_text_is_not(typed, expected):
+def test_blocks_find_normalizes_a_block_key_argument_but_leaves_prompt_text_unchanged(typed, expected):
     assert parse(FindConfig, [typed], {}, prog="find").prompt == expected
 
 
@@ -175,5 +179,5 @@ def test_credentials_are_not_printed(flag, action, capsys):
 
 
 @pytest.mark.parametrize(("nbytes", "expected"), [(0, "0 B"), (1000 << 10, "1000 KiB"), (1280 << 10, "1.25 MiB")])
-def test_sizes_have_no_exponent(nbytes, expected):
+def test_sizes_are_printed_without_scientific_notation(nbytes, expected):
     assert size(nbytes) == expected

@@ -311,7 +311,7 @@ def test_unusable_rdma_ports_are_reported_with_the_cause(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("sends", "inline"), [(1025, 72), (1026, 71)])
-def test_a_port_that_links_would_refuse_is_not_ok(
+def test_doctor_fails_an_rdma_port_whose_queue_limits_are_too_small_for_transfers(
     sends: int, inline: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     try:
@@ -408,7 +408,7 @@ def test_only_a_failed_required_check_prevents_serving() -> None:
 
 
 @pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])
-def test_a_host_without_a_nic_learns_whether_its_build_has_rdma(monkeypatch, link, words):
+def test_doctor_reports_whether_the_build_supports_rdma_even_without_a_nic(monkeypatch, link, words):
     monkeypatch.setattr("kvferry.transfer.native.DETAIL", "native core")
     monkeypatch.setattr("kvferry.transfer.native.verbs.VerbsLink", link)
     assert words in software.native_core().why

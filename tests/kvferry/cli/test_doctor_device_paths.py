@@ -62,7 +62,7 @@ def test_recommended_setting_is_shown_for_each_engine_and_the_chart():
 
 
 @pytest.mark.parametrize("fault", Fault)
-def test_doctor_fails_for_staging_the_required_path_and_wrong_bytes(fault):
+def test_doctor_fails_only_if_staging_or_the_required_device_path_fails_or_bytes_are_corrupted(fault):
     outcomes = make_outcomes(fault, fault, fault)
     assert [describe(each, DevicePath.NIXL).prevents_serving for each in outcomes] == [True, fault is Fault.CORRUPT, True]
 
@@ -112,7 +112,9 @@ PEER = "--peer=127.0.0.1:1"  # It only decides who sends first.
         ("corrupt:rdma:verify:1:8", "corrupt", "nixl"),
     ],
 )
-def test_failure_of_one_gpu_reaches_both_hosts_and_spares_other_paths(create, script, meet, failure, fault, setting):
+def test_device_path_failure_on_one_gpu_is_reported_on_both_hosts_and_other_paths_still_pass(
+    create, script, meet, failure, fault, setting
+):
     script(failure)
     two, one = meet(create(2), create(1, PEER))
     for rows, why in ((two, "GPU 1: as \x1b scripted"), (one, "the peer reports: GPU 1: as  scripted")):
@@ -144,7 +146,7 @@ def test_rank_that_crashes_or_hangs_is_reported_and_replaced(monkeypatch, fault,
 
 
 @pytest.mark.parametrize("flags", [(), ("--device-path=auto",)])
-def test_peer_without_the_check_is_reported_and_still_served(create, meet, flags):
+def test_peer_doctor_without_the_device_path_check_is_reported_and_still_gets_the_network_checks(create, meet, flags):
     ours, theirs = meet(create(1, *flags), None)
     assert (ours["device paths"].state, ours["device paths"].prevents_serving) == (CheckState.MISSING, bool(flags))
     assert list(theirs) == ["TCP to 127.0.0.1", "RDMA to 127.0.0.1"]
@@ -182,7 +184,7 @@ DONE = {"results": [[]]}
         [OFFER, OPENED, DONE, {"results": [[1e9, "\x1b[2J", ""]]}],
     ],
 )
-def test_invalid_message_ends_the_check(create, script, messages):
+def test_invalid_message_from_the_peer_doctor_ends_the_device_path_check_with_a_protocol_error(create, script, messages):
     script("none")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         peer = Talk(socket.create_connection(listener.getsockname()))

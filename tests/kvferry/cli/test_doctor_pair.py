@@ -79,7 +79,7 @@ def both(needed: bool = True) -> list[dict[str, Row]]:
         return [{row.what: row for row in end.result()} for end in (listening, going)]
 
 
-def test_a_page_crosses_each_pair_of_ports(machine: Path) -> None:
+def test_doctor_transfers_a_test_page_over_each_pair_of_rdma_ports(machine: Path) -> None:
     add(machine, "mlx5_0", "mlx5_1")
     for rows in both():
         assert list(rows) == ["TCP to 127.0.0.1", "RDMA mlx5_0/1 ↔ mlx5_0/1", "RDMA mlx5_1/1 ↔ mlx5_1/1", "RDMA to 127.0.0.1"]
@@ -94,7 +94,9 @@ def test_hosts_without_devices_still_measure_tcp(machine: Path) -> None:
             assert rows["RDMA to 127.0.0.1"].prevents_serving is needed
 
 
-def test_a_failed_pair_is_reported_on_both_hosts_and_the_others_continue(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_port_pair_is_reported_on_both_hosts_and_the_others_continue(
+    machine: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     add(machine, "mlx5_0", "mlx5_1")
     once = threading.Semaphore(1)
 

@@ -56,7 +56,7 @@ def examine(tmp_path, monkeypatch):
         {f"{ETH}/mtu": "2044", f"{PORT}/link_layer": "InfiniBand"},
     ],
 )
-def test_harmless_settings_pass(examine, files):
+def test_harmless_nic_and_host_settings_pass_the_fabric_checks(examine, files):
     assert examine(files) == []
 
 
@@ -75,7 +75,7 @@ def test_harmless_settings_pass(examine, files):
         ),
     ],
 )
-def test_problem_comes_with_its_fix(examine, files, finding, fix):
+def test_each_fabric_problem_is_reported_with_its_fix(examine, files, finding, fix):
     (row,) = examine(files)
     assert row.startswith("slow")
     assert finding in row
@@ -115,7 +115,7 @@ def test_pod_that_shares_a_device_reports_what_counters_it_lacks(examine, tmp_pa
     assert [row.startswith("unknown") and text in row for row in examine({})] == ([True] if text else [])
 
 
-def test_doctor_prints_the_checks_for_its_flags(examine, tmp_path, monkeypatch, capsys):
+def test_doctor_command_prints_the_pcie_and_pfc_checks_of_a_nic(examine, tmp_path, monkeypatch, capsys):
     examine({"proc/self/status": "CapEff: 0", f"{NIC}/current_link_speed": "Unknown"})
     monkeypatch.setattr(rdma, "examine", partial(rdma.examine, root=tmp_path))
     assert main(["doctor", "--port=0", "--pool-bytes=64KiB", "--require=tcp"]) == 0

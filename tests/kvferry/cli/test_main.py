@@ -87,7 +87,7 @@ def test_bench_lists_its_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(f"\n  {bench} " in shown for bench in ("transfer", "reuse", "directory", "disk", "eviction"))
 
 
-def test_a_reader_that_leaves_early_gets_no_traceback() -> None:
+def test_closed_output_pipe_causes_no_traceback() -> None:
     """As ``head`` does, before the first byte is written."""
     for arguments in (["--help"], ["daemon", "--help"], ["doctor", "--json", "--port=0"]):
         reader, writer = os.pipe()
@@ -122,7 +122,7 @@ def test_usage_error_is_one_line_and_status_2(arguments: list[str], capsys: pyte
 
 
 @pytest.mark.parametrize(("absent", "named"), [("aiohttp", True), ("kvferry.router.main", False)])
-def test_a_missing_extra_is_named(absent: str, named: bool) -> None:
+def test_missing_pip_extra_is_named_in_the_error(absent: str, named: bool) -> None:
     """A module of ours that is missing is a defect, and shows as one. In a process of its own: imports would stay broken."""
     script = f"import sys; sys.modules[{absent!r}] = None; from kvferry.cli import main; sys.exit(main(['router']))"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)

@@ -7,7 +7,7 @@ from kvferry.sim.config import PlanConfig
 
 
 @pytest.mark.parametrize("command", [RouterConfig, PlanConfig])
-def test_objectives_that_look_like_milliseconds_get_a_warning(command):
+def test_latency_objectives_that_look_like_milliseconds_get_a_warning(command):
     assert not list(command(ttft_objective=30, tpot_objective=1).warnings())
     assert list(command(ttft_objective=500, tpot_objective=40).warnings()) == [
         "--ttft-objective is 500 seconds; did you mean 500ms?",

@@ -37,7 +37,7 @@ def test_doctor_prints_markup_literally(capsys, monkeypatch):
     assert capsys.readouterr().out.count(LITERAL) == 4
 
 
-def test_links_prints_markup_literally(capsys):
+def test_links_command_prints_markup_characters_literally(capsys):
     link = {"sender": TEXT, "receiver": TEXT, "rail": TEXT, "error": TEXT}
     incident = {"state": "open", "summary": TEXT, "evidence": [TEXT]}
     print_matrix(new_console(), pb.LinkMatrix(links=[link], incidents=[incident], failures=[{"instance": TEXT, "error": TEXT}]))

@@ -20,7 +20,7 @@ from kvferry.proto import admin_pb2 as pb
 
 
 @pytest.mark.parametrize(("num_prefills", "num_decodes", "num_dp", "num_pairs"), [(2, 3, 1, 6), (40, 7, 1, 40), (2, 5, 8, 40)])
-def test_every_engine_is_in_a_pair(num_prefills, num_decodes, num_dp, num_pairs):
+def test_verify_includes_every_engine_rank_in_at_least_one_prefill_decode_pair(num_prefills, num_decodes, num_dp, num_pairs):
     decodes = {f"d{n}": pb.EngineDescription(num_dp_ranks=num_dp) for n in range(num_decodes)}
     prefills = {f"p{n}": pb.EngineDescription(num_dp_ranks=num_dp, partners=[*decodes, "gone"]) for n in range(num_prefills)}
     pairs = choose_pairs(prefills | decodes)
@@ -97,7 +97,9 @@ async def test_clean_up_evicts_all_stored_prompts_that_share_a_prefix():
 
 
 @pytest.mark.parametrize(("min_read_tokens", "outcome"), [(100, "right"), (5000, "not tested")])
-async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers(monkeypatch, min_read_tokens, outcome):
+async def test_verify_retries_a_store_tier_with_longer_prompts_and_compares_loaded_kv_with_the_original(
+    monkeypatch, min_read_tokens, outcome
+):
     async def call(request, response):
         if isinstance(request, pb.LocatePrefixRequest):
             return response(matches=[{"tiers": [{"tier": "host", "num_blocks": 1}]}])
@@ -124,7 +126,7 @@ async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers
         ("xyx", False, ("c → a", "not tested")),
     ],
 )
-async def test_peer_with_other_block_keys_is_skipped(monkeypatch, keys, reads_peers, expected):
+async def test_verify_skips_a_peer_that_computes_different_block_keys(monkeypatch, keys, reads_peers, expected):
     key_of = dict(zip("abc", keys, strict=True))
 
     async def call(request, response):
@@ -173,7 +175,7 @@ async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, num_mis
     assert [row.outcome for row in await job.run()] == [outcome]
 
 
-async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_continue():
+async def test_verify_retries_a_text_only_failover_with_another_prompt_if_the_stream_cannot_continue():
     reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
     reasons.append("d has continued from the prompt alone")
 
@@ -267,19 +269,19 @@ def test_handoff_that_fails_only_after_a_prefix_hit_does_not_pass(router, tmp_pa
     assert {row["outcome"] for row in router.verify(tmp_path)[1] if row["check"] == "hand-off"} == {"not tested"}
 
 
-def test_sampled_pair_hands_off_a_partly_filled_block(router, tmp_path, monkeypatch):
+def test_verify_covers_a_partly_filled_block_even_if_it_samples_only_one_instance_pair(router, tmp_path, monkeypatch):
     monkeypatch.setattr(routes, "MAX_PAIRS", 1)
     assert router.verify(tmp_path)[0] == 0
     assert [length % 16 for length in router.lengths[:3]] == [1, 1, 9]
 
 
-def test_tiers_that_no_instance_has_are_named(router, tmp_path):
+def test_verify_reports_the_store_tiers_that_no_instance_has(router, tmp_path):
     assert router.verify(tmp_path)[0] == 0
     notes = json.loads((tmp_path / "report.json").read_text())["notes"]
     assert {row["check"] for row in notes if row["detail"].startswith("none reads")} == {"disk", "object"}
 
 
-def test_directory_is_refused_as_the_report_before_any_prompt(router, tmp_path):
+def test_verify_refuses_a_directory_as_its_report_file_before_it_sends_any_prompt(router, tmp_path):
     assert main(["verify", "--admin-key=an-admin-key-for-audits", f"--report={tmp_path}"]) == 2
     assert not router.lengths
 
@@ -292,7 +294,7 @@ def test_stalled_instance_gets_no_more_prompts(router, tmp_path):
     assert rows[2]["detail"] == "decode-0 has stopped responding"
 
 
-def test_unreachable_store_does_not_keep_blocks_in_the_others(router, tmp_path):
+def test_verify_removes_its_blocks_from_the_other_stores_if_one_is_unreachable(router, tmp_path):
     router.eviction_error = "d2: unreachable"
     status, rows = router.verify(tmp_path)
     assert (status, router.stored, rows[-1]["check"]) == (1, set(), "clean-up")
@@ -329,7 +331,7 @@ def test_verify_finds_the_one_upgraded_router_among_four(router, tmp_path, monke
     assert (status, {"not compared" in row["detail"] for row in rows}) == (0, {num_released == 4})
 
 
-def test_route_starts_over_with_new_prompts_if_its_router_stops(router, tmp_path, monkeypatch):
+def test_verify_restarts_a_check_with_new_prompts_if_its_router_stops(router, tmp_path, monkeypatch):
     prompts = []
 
     async def send(_, method, request):

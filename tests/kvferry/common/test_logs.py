@@ -74,5 +74,5 @@ def test_records_hold_no_keys_or_control_characters_and_cannot_be_forged(log_for
     assert ("hunter2" in log, "kept" in log) == (False, True)
 
 
-def test_fields_are_escaped_for_the_handlers_of_an_engine():
+def test_log_fields_are_escaped_when_an_engines_own_log_handlers_print_them():
     assert shown(request="a\x1b\nü") == r"request=a\x1b\nü"

@@ -50,7 +50,7 @@ def test_file_accepts_ordinary_spellings(load, encoding):
     assert config.prefill == ("http://a:1", "http://b:2")
 
 
-def test_file_supplies_required_options_even_if_a_table_has_an_options_name(load):
+def test_toml_file_supplies_required_options_even_if_a_section_is_named_like_an_option(load):
     assert load("worker", 'role = "decode"\nsocket-dir = "/run/kv"').socket_dir == Path("/run/kv")
     config = load("drain", '[router]\nport = 1\n[drain]\nrouter = "r:1"\nnodes = ["a", "b"]')
     assert (config.router, config.nodes) == ("http://r:1", ("a", "b"))
@@ -83,5 +83,5 @@ def test_unreadable_file_is_refused(path, message, capsys):
     assert message in capsys.readouterr().err
 
 
-def test_every_command_has_a_table():
+def test_every_cli_command_can_have_a_section_in_the_option_file():
     assert set(cli._COMMANDS) <= set(COMMANDS)

@@ -77,7 +77,7 @@ def read(line, **variables):
         ("doctor --require 'RDMA, tcp'", (DataPath.RDMA, DataPath.TCP)),
     ],
 )
-def test_spelling_is_accepted_and_reaches_child_processes(line, expected, monkeypatch):
+def test_alternative_spelling_of_an_option_value_is_accepted_and_reaches_child_processes(line, expected, monkeypatch):
     monkeypatch.setenv("HOME", "/home/user")
     command, flag = line.split()[:2]
     parsed = read(line)
@@ -133,7 +133,7 @@ def test_vllm_router_tolerates_the_daemons_directory_variable():
     assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
 
 
-def test_require_core_variable_set_to_zero_does_not_require_the_core():
+def test_native_core_is_optional_if_its_require_variable_is_zero():
     assert native_required({"KVFERRY_REQUIRE_CORE": "0"}) is False
 
 
@@ -162,7 +162,7 @@ def test_option_warns_only_in_a_mode_that_ignores_it(line, remedy, warning, caps
 
 
 @pytest.mark.parametrize(("quota", "warning"), [("a=1Gi,a=2Gi", "the last one applies"), ("a=10", "did you mean 10%")])
-def test_suspicious_quota_warns(quota, warning, capsys):
+def test_quota_option_that_is_probably_a_mistake_prints_a_warning(quota, warning, capsys):
     read(f"daemon --quota {quota}")
     assert warning in capsys.readouterr().err
 

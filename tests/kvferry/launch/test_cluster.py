@@ -17,7 +17,9 @@ from kvferry.launch import cluster as cluster_module
 from kvferry.launch.cluster import Cluster, ProcessSpec, run_directory
 
 
-async def test_processes_inherit_no_variable_that_would_be_a_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_child_processes_do_not_inherit_environment_variables_that_set_kvferry_options(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KVFERRY_VERIFY", "off")
     monkeypatch.setenv("INHERITED", "yes")
     ended = asyncio.Event()
@@ -73,7 +75,9 @@ with run_directory(None) as path:
         assert set(tmp_path.iterdir()) == {living, others}
 
 
-def test_concurrent_starts_keep_each_others_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrently_started_clusters_do_not_delete_each_others_run_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
     def start(_: int) -> bool:

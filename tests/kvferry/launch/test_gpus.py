@@ -37,7 +37,7 @@ def bench(setup, gpus, *flags):
 
 
 @pytest.mark.parametrize("setup", [VllmSetup.NIXL, VllmSetup.KVFERRY, VllmSetup.MOONCAKE])
-def test_setups_get_the_same_gpus_and_the_defaults_of_vllm(setup):
+def test_benchmarked_deployments_get_the_same_gpus_and_the_defaults_of_vllm(setup):
     servers = bench(setup, GPUS, "--prefill-tp-size=4", "--decode-tp-size=2")
     assert [(gpus, flags["--tensor-parallel-size"]) for gpus, flags in servers] == [("4,5,6,7", "4"), ("GPU-a,GPU-b", "2")]
     for _, flags in servers:
@@ -50,7 +50,7 @@ def test_launch_options_are_unchanged_on_a_host_without_gpus():
     assert (gpus, flags["--dtype"], json.loads(flags["--kv-transfer-config"])["kv_buffer_device"]) == (None, "float32", "cpu")
 
 
-def test_given_options_stay_even_if_they_equal_the_default():
+def test_gpu_defaults_do_not_override_explicit_options_that_equal_the_cpu_defaults():
     [(gpus, flags)] = bench(VllmSetup.SINGLE, GPUS, "--dtype=float32", "--pool-bytes=1GiB", "--vllm-args=-tp 2 -pp=2")
     assert (gpus, flags["--dtype"], flags["--kv-cache-memory-bytes"]) == ("4,5,6,7", "float32", str(1 << 30))
 

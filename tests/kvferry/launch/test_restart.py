@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvferry.launch.restart import GiveUp, RestartAfter, RestartPolicy
 
 
-def test_delays_double_to_a_bound() -> None:
+def test_restart_delay_doubles_up_to_its_maximum() -> None:
     policy = RestartPolicy()
     delays = [policy.ended(-9, 1.0) for _ in range(7)]
     assert delays == [RestartAfter(s) for s in (0.5, 1, 2, 4, 8, 10, 10)]
@@ -29,7 +29,7 @@ def test_drained_process_is_always_restarted_at_once() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from([-9, -15, 0, 1, 2, 3]), st.floats(0, 100)), max_size=30))
-def test_usage_error_is_final_for_a_process_that_has_never_run(lives: list[tuple[int, float]]) -> None:
+def test_process_that_exits_with_a_usage_error_is_restarted_only_if_it_has_run_before(lives: list[tuple[int, float]]) -> None:
     policy = RestartPolicy()
     policy.ended(-9, 1.0)
     assert policy.ended(2, 1.0) == GiveUp()

@@ -78,7 +78,7 @@ def test_stock_tls_socket_can_authenticate(target, pki):
         ("router", "requires the role sidecar"),
     ],
 )
-def test_invalid_client_learns_why_and_cannot_continue(target, pki, path, name, reason):
+def test_client_that_fails_authentication_is_told_why_and_cannot_continue(target, pki, path, name, reason):
     with Writer(target, path) as writer:
         writer.sock.sendall(encode(StartTls("target")))
         with pytest.raises(PermissionDeniedError, match=reason):
@@ -108,7 +108,7 @@ def test_secured_client_never_falls_back_to_plaintext(target, path, monkeypatch)
 @pytest.mark.parametrize(
     ("expected", "reason"), [(address("other"), "listening at its address"), (address("target", 2), "restarted")]
 )
-def test_session_with_an_unintended_node_authorizes_nothing(target, expected, reason):
+def test_tls_session_with_a_node_other_than_the_intended_one_is_refused_and_serves_no_data(target, expected, reason):
     with Writer(target, Path.TCP) as writer:
         with pytest.raises(PeerUnavailableError, match=reason):
             greet(writer, expected)

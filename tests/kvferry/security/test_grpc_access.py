@@ -43,7 +43,7 @@ async def serving(directory, *handlers, address="127.0.0.1:0"):
         await server.stop(0)
 
 
-def test_every_rpc_has_a_rule_and_every_rule_an_rpc():
+def test_grpc_methods_and_access_rules_match_one_to_one():
     files = [importlib.import_module(f"kvferry.proto.{path.stem}_pb2").DESCRIPTOR for path in ROOT.glob("proto/*.proto")]
     services = [service for file in files for service in file.services_by_name.values()]
     names = {
@@ -52,7 +52,7 @@ def test_every_rpc_has_a_rule_and_every_rule_an_rpc():
     assert names == set(access.RULES)
 
 
-def test_only_the_codec_opens_grpc_ports_and_channels():
+def test_only_the_rpc_codec_package_opens_grpc_ports_and_channels():
     sources = [
         path for folder in ("kvferry", "kvstore", "router", "transfer", "workers") for path in (ROOT / folder).rglob("*.py")
     ]
@@ -119,7 +119,7 @@ async def test_connector_listener_requires_a_certificate(pki):
         await endpoint.close()
 
 
-async def test_rotation_moves_new_calls_and_lets_a_stream_finish(pki, tmp_path):
+async def test_certificate_rotation_applies_to_new_calls_and_lets_a_running_stream_finish(pki, tmp_path):
     rotated = asyncio.Event()
     successor = Pki(tmp_path / "next")
     server, client = (mount_secret(pki / role, tmp_path / role) for role in ("sidecar", "admin"))
@@ -147,7 +147,7 @@ async def test_rotation_moves_new_calls_and_lets_a_stream_finish(pki, tmp_path):
 
 
 @pytest.mark.slow
-async def test_connection_renewal_loses_no_call_and_ends_withdrawn_trust(pki, tmp_path, monkeypatch):
+async def test_periodic_reconnection_loses_no_call_and_locks_out_a_peer_that_is_no_longer_trusted(pki, tmp_path, monkeypatch):
     monkeypatch.setattr(rpc, "_MAX_CONNECTION_AGE_MS", 1000)
     successor = Pki(tmp_path / "next")
     peers = set()

@@ -105,7 +105,7 @@ async def test_caller_requires_the_sidecar_role_of_the_server(pki):
         await serving
 
 
-async def test_closing_ends_unfinished_handshakes(pki):
+async def test_closing_the_handoff_server_closes_sockets_with_unfinished_tls_handshakes(pki):
     security.configure(pki / "sidecar")
     callers = Callers("p", None)
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as client:

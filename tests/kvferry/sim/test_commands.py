@@ -28,7 +28,7 @@ def steady(tmp_path):
 
 
 @pytest.mark.parametrize("dispatch", ["vllm", "sglang", "sequential"])
-def test_plan_finds_the_size_that_arithmetic_gives(sim, steady, dispatch):
+def test_planner_finds_the_analytically_expected_fleet_size_for_a_steady_load(sim, steady, dispatch):
     best = sim(f"{steady} --dispatch={dispatch}")["best"]
     assert (best["prefill"], best["decode"], best["goodput"]) == (4, 1, 1)
     assert best["ttft_p50"] == pytest.approx(1 + 4096 * 320 * 1024 * 8 / 100e9 + 0.025, abs=0.06)
@@ -50,7 +50,7 @@ def test_oversized_requests_are_reported(sim, steady):
     assert "60 requests do not fit" in result["warnings"][0]
 
 
-def test_own_model_and_hardware_from_a_file(sim, tmp_path):
+def test_simulator_reads_a_custom_model_and_gpu_from_a_config_file(sim, tmp_path):
     (tmp_path / "own.toml").write_text(
         '[sim]\nparameters = "10B"\nweight-bits = 8\nkv-bytes-per-token = "100kB"\ngpus-per-instance = 1\ngpu-tflops = 2000\n'
         'gpu-memory = "100GB"\ngpu-bandwidth = "2TB"\nmemory-efficiency = "50%"\n[sim.plan]\nrate = 1\n'
@@ -106,7 +106,7 @@ def test_invalid_options_are_refused(flags, message, sim):
 
 @pytest.mark.parametrize("passes", [lambda p, d: p >= 17 and d >= 3, lambda p, d: p * d >= 90, lambda p, d: p + 2 * d >= 30])
 @pytest.mark.parametrize("guess", [1, 20, 500])
-def test_search_matches_exhaustive_search(passes, guess):
+def test_search_for_the_smallest_fleet_matches_an_exhaustive_search(passes, guess):
     sizes = range(1, 40)
     best = find_smallest(passes, 1, sizes, sizes, guess)
     assert passes(*best)
@@ -123,6 +123,6 @@ def test_report_names_the_presets_and_only_the_missing_measurements(steady, flag
 
 @pytest.mark.parametrize("flags", ["--rate=1", "compare --scenarios=good --policies=joint"])
 @pytest.mark.parametrize("num_routers", [1, 3])
-def test_several_routers_are_named(flags, num_routers, capsys):
+def test_report_states_the_router_count_only_if_there_are_several(flags, num_routers, capsys):
     assert main(["sim", *flags.split(), "--requests=20", f"--routers={num_routers}"]) == 0
     assert (f"Routers: {num_routers}." in capsys.readouterr().out) == (num_routers > 1)

@@ -105,7 +105,7 @@ def test_prefill_queue_matches_the_md1_formula():
     assert fmean(ttfts) == pytest.approx(service * (1 + load / (2 * (1 - load))), rel=0.04)
 
 
-def test_every_flow_is_among_the_fastest_on_a_saturated_link():
+def test_simulated_links_share_bandwidth_with_max_min_fairness():
     rng = Random(0)
     for _ in range(100):
         capacities = [rng.uniform(1, 10) for _ in range(6)]

@@ -53,7 +53,9 @@ def test_routing_policy_weighs_a_cache_hit_against_the_queue_length(policy, num_
         ("llm-d-decider", 90_000, 10_000, 0.75, False),
     ],
 )
-def test_conditional_rule_prefills_on_the_decode_instance(policy, num_queued, length, hit, is_local):
+def test_conditional_disaggregation_policy_chooses_when_to_prefill_on_the_decode_instance(
+    policy, num_queued, length, hit, is_local
+):
     scheduler = Simulation(build_cluster(CONFIG, 1, 1, 0), build_routing(CONFIG, policy, 0)).scheduler
     scheduler.place(Demand("simulated", engine="vllm", prompt_tokens=num_queued), Failures(), 0, Random(0))
     demand = Demand("simulated", engine="vllm", prompt_tokens=length, hit_ratios={"decode-0": hit})

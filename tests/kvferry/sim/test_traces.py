@@ -36,7 +36,7 @@ def read(tmp_path):
         CSV.replace(" 10:00:01.7500000", "T12:00:01.75+02:00"),
     ],
 )
-def test_spellings_give_the_same_requests(text, read):
+def test_alternative_trace_formats_parse_to_the_same_requests(text, read):
     assert [(each.seconds, each.num_prompt_tokens, each.num_output_tokens) for each in read(text)] == [
         (0, 1200, 7),
         (1.5, 600, 1),
