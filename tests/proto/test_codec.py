@@ -150,7 +150,7 @@ def test_prefill_outputs_survive_the_wire(output: Any, cached: int) -> None:
     assert wire.read(wire.message.FromString(wire.write(value).SerializeToString())) == value
 
 
-def test_every_reason_has_a_code_and_every_method_its_message() -> None:
+def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_definition() -> None:
     assert set(CODES) == set(Reason)
     for method in RPCS:
         pool = method.request.message.DESCRIPTOR.file.pool
@@ -253,7 +253,7 @@ async def test_errors_keep_their_type_across_the_wire(tmp_path: FilePath) -> Non
     await channel.close()
 
 
-async def test_a_channel_closed_during_a_call_is_a_lost_peer_and_no_cancellation(tmp_path: FilePath) -> None:
+async def test_channel_closed_during_a_call_raises_peer_unavailable_instead_of_cancellation(tmp_path: FilePath) -> None:
     never = asyncio.Event()
 
     async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
@@ -289,7 +289,7 @@ async def test_a_channel_closed_during_a_call_is_a_lost_peer_and_no_cancellation
 
 
 @pytest.mark.parametrize(("bound", "told"), [("_MAX_CALLS", "1 calls in"), ("_MAX_PER_CALLER", "1 calls of one caller in")])
-async def test_waiting_calls_at_their_limit_do_not_block_the_calls_that_end_them(
+async def test_release_call_is_served_while_calls_that_wait_for_blocks_are_at_their_limit(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch, bound: str, told: str
 ) -> None:
     monkeypatch.setattr(places, bound, 1)

@@ -26,7 +26,7 @@ from kvferry.types import Pin
         (api.DECODE.response, Token(1, 0, (TokenLogprob(2, 0),)), "token {token_id: 1 logprob: 0 top {token_id: 2}}"),
     ],
 )
-def test_value_equals_its_message(wire, value, text):
+def test_derived_codec_converts_a_value_to_its_expected_protobuf_message_and_back(wire, value, text):
     message = text_format.Parse(text, wire.message())
     assert (wire.write(value), wire.read(message)) == (message, value)
 
@@ -36,7 +36,7 @@ def test_unknown_enum_number_is_refused():
         api.PIN_PROMPT.request.read(daemon_pb2.PinPromptRequest(pin=9))
 
 
-def test_definition_that_would_drop_a_field_or_a_check_is_refused():
+def test_codec_definition_that_would_drop_a_field_or_a_validation_is_refused():
     with pytest.raises(KeyError, match="added"):
         derive(daemon_pb2.ExtendRequest, make_dataclass("Extend", [("owner", str), ("added", int)]))
     with pytest.raises(TypeError, match="no field owners"):

@@ -16,7 +16,7 @@ SHAPE: dict[str, Any] = {"layers": 1, "tensors": 2, "heads": 3, "head_dim": 4, "
 
 
 @given(any_layouts())
-def test_every_field_survives(layout: Layout) -> None:
+def test_every_layout_field_survives_a_protobuf_round_trip(layout: Layout) -> None:
     assert shared.LAYOUT.read(types_pb2.Layout.FromString(shared.LAYOUT.write(layout).SerializeToString())) == layout
 
 
