@@ -56,7 +56,9 @@ async def test_hand_offs_recover_when_a_cable_is_pulled_and_put_back(
         await eventually(works, "hand-offs work again", SECONDS)
 
 
-async def test_a_killed_target_fails_the_hand_off_and_leaves_nothing(tmp_path: Path, hosts: tuple[Host, Host]) -> None:
+async def test_killed_receiver_fails_the_handoff_and_leaks_no_blocks_or_rdma_resources(
+    tmp_path: Path, hosts: tuple[Host, Host]
+) -> None:
     before = [resources(host) for host in hosts]
     async with daemons(tmp_path, hosts) as pair:
         await pair.hand_off("before")

@@ -63,7 +63,7 @@ def count_resources(hosts):
 
 
 @pytest.mark.parametrize(("tp_size", "is_split"), [(1, False), (2, True)], ids=["split and block-major", "TP 2 and 1"])
-def test_bytes_are_equal_in_both_directions_and_bypass_host_memory(stack, sidecars, tp_size, is_split):
+def test_device_to_device_handoff_delivers_equal_bytes_both_ways_and_bypasses_host_memory(stack, sidecars, tp_size, is_split):
     one = [Rank(stack, sidecars[0], rank, tp_size) for rank in range(tp_size)]
     other = [Rank(stack, sidecars[1], is_split=is_split)]
     ranks = one + other
@@ -77,13 +77,13 @@ def test_bytes_are_equal_in_both_directions_and_bypass_host_memory(stack, sideca
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("device_path", "path"), [("staged", Path.RDMA), ("rdma", Path.RDMA_DIRECT)])
-def test_audit_locates_damage(stack, sidecars, run_seed, device_path, path):
+def test_kv_audit_locates_corruption_in_a_direct_rdma_handoff(stack, sidecars, run_seed, device_path, path):
     from tests.workers.audit.damaged_handoffs import check_audits  # It imports torch, which is slow in a guest.
 
     check_audits(*(Rank(stack, sidecar, device_path=device_path) for sidecar in sidecars), path, run_seed)
 
 
-def test_queue_pairs_and_registrations_are_gone_when_the_sidecar_confirms(stack, sidecars, hosts):
+def test_closing_a_device_memory_export_frees_its_queue_pairs_and_registrations_before_it_returns(stack, sidecars, hosts):
     sender = Rank(stack, sidecars[0])
     receiver = Rank(stack, sidecars[1])
     hand_off([sender], [receiver])

@@ -52,7 +52,9 @@ def iwarp(hosts: tuple[Host, Host]) -> Iterator[str]:
     subprocess.run(["rdma", "link", "delete", "siw_test"], check=True)
 
 
-def test_pages_cross_each_port_but_those_of_iwarp(port: Port, iwarp: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_passes_its_loopback_test_on_an_rdma_port_and_reports_iwarp_as_unusable(
+    port: Port, iwarp: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     status = main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", "--require=rdma"])
     found = json.loads(capsys.readouterr().out)
     rows = {row["what"]: row for row in found["rows"]}
@@ -64,7 +66,7 @@ def test_pages_cross_each_port_but_those_of_iwarp(port: Port, iwarp: str, capsys
     assert "connection manager" in rows[f"RDMA {iwarp}/1"]["why"]
 
 
-def test_the_limit_of_locked_memory_is_named(port: Port) -> None:
+def test_registration_above_the_memlock_limit_fails_with_a_ulimit_hint(port: Port) -> None:
     limited = ["setpriv", "--bounding-set=-ipc_lock", "prlimit", "--memlock=65536:65536", sys.executable, "-c", REGISTER]
     done = subprocess.run(limited, capture_output=True, text=True, check=True)
     assert done.stdout.startswith("MemoryUnavailableError"), done
@@ -106,7 +108,7 @@ def examine_both(hosts: tuple[Host, Host], listening: tuple[str, ...], going: tu
     ("mtu", "state", "whose"),
     [pytest.param(1500, "ok", ("", ""), marks=pytest.mark.extended), (9000, "slow", ("this host's", "the other host's"))],
 )
-def test_pages_cross_between_two_hosts(
+def test_doctor_transfers_test_pages_between_two_hosts(
     mtu: int, state: str, whose: tuple[str, str], hosts: tuple[Host, Host], set_mtu: Callable[[Host, int], None]
 ) -> None:
     set_mtu(hosts[0], 1500)

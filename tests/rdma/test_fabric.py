@@ -16,7 +16,7 @@ from kvferry.transfer.verbs.trial import write_and_read
 
 
 @pytest.mark.parametrize("source", ["sysfs", "netlink"])
-async def test_counters_follow_traffic(port, source, tmp_path):
+async def test_rdma_port_counters_increase_with_traffic(port, source, tmp_path):
     monitor = FabricMonitor("127.0.0.1", root=Path("/") if source == "sysfs" else tmp_path)
     samples = []
     monitor.on_sample = samples.append
@@ -41,7 +41,7 @@ def test_netlink_lists_the_counters_of_sysfs(port):
     assert read_rdma_counters(port.device, 99) == read_rdma_counters("absent", 1) == {}
 
 
-def test_checks_agree_with_the_device(port):
+def test_fabric_checks_report_the_real_devices_mtu_and_read_its_counters_from_sysfs(port):
     rows = {row.what.split()[0]: row for row in fabric.examine([port])}
     assert "PCIe" in rows
     assert rows["counters"].why.endswith("from sysfs")

@@ -53,7 +53,9 @@ def test_link_continues_with_the_rails_that_fit_on_the_device(small: str, port: 
         assert np.array_equal(target.pages(grant), source.pages(blocks, 20))
 
 
-def test_each_link_gets_its_first_rail_and_no_more(port: Port, tmp_path: FilePath) -> None:
+def test_device_short_of_queue_pairs_accepts_each_peers_first_connection_and_refuses_a_second(
+    port: Port, tmp_path: FilePath
+) -> None:
     with small_devices():
         target = Target.make(tmp_path)
     with contextlib.ExitStack() as made:

@@ -53,7 +53,7 @@ def test_memory_stays_registered_while_a_peer_has_keys_to_it(target: Target, por
         assert peer.put_at(first["address"], first["key"]) is WorkStatus.REM_ACCESS_ERR
 
 
-def test_deregistered_memory_gets_no_keys(target: Target, port: Port) -> None:
+def test_deregistered_memory_gets_no_rkeys(target: Target, port: Port) -> None:
     grant = target.gate.open(16)
     with RawPeer(target, port) as peer:
         assert target.regions.deregister(0, PATIENCE)
@@ -82,7 +82,7 @@ def test_peer_cannot_write_to_the_mailbox_of_another(target: Target, port: Port)
         assert honest.put_at(address, key) is WorkStatus.SUCCESS
 
 
-def test_peers_that_come_and_go_leave_nothing_while_a_grant_lives(target: Target, port: Port) -> None:
+def test_peers_that_connect_and_disconnect_during_a_write_grant_leak_no_descriptors(target: Target, port: Port) -> None:
     grant = target.gate.open(16)
     with RawPeer(target, port) as stays:
 

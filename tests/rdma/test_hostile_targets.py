@@ -96,7 +96,9 @@ FAR = 2**64 - 1
     ],
     ids=["none", "out of order", "huge, and all the same"],
 )
-def test_invalid_keys_fail_the_batch(target: FalseTarget, ranges: list[tuple[int, int, int, int, int]], status: Status) -> None:
+def test_invalid_rkeys_from_the_target_fail_the_write_batch(
+    target: FalseTarget, ranges: list[tuple[int, int, int, int, int]], status: Status
+) -> None:
     target.submit(5)
     target.say(SCOPE, target.asked(), *ranges)
     assert target.ended() is status
@@ -109,7 +111,7 @@ def test_batch_fails_at_its_deadline_if_the_target_never_responds(target: FalseT
     assert target.link.rails == 1
 
 
-def test_keys_are_requested_once_although_a_batch_was_aborted_before_they_arrived(target: FalseTarget) -> None:
+def test_rkeys_are_requested_once_although_a_batch_was_aborted_before_they_arrived(target: FalseTarget) -> None:
     """Asking twice would cost the link."""
     for _ in range(2):
         target.submit(5)
@@ -121,7 +123,9 @@ def test_keys_are_requested_once_although_a_batch_was_aborted_before_they_arrive
         target.sock.recv(1, socket.MSG_DONTWAIT)
 
 
-def test_batch_that_landed_before_a_rail_broke_completes_and_the_next_requests_its_own_keys(target: FalseTarget) -> None:
+def test_batch_that_the_target_reports_as_already_written_completes_and_the_next_requests_its_own_rkeys(
+    target: FalseTarget,
+) -> None:
     target.submit(5)
     target.submit(5, batch=6)
     target.say(LANDED, target.asked())
@@ -141,7 +145,7 @@ def test_unsolicited_response_closes_the_rail(target: FalseTarget, kind: int) ->
     assert target.link.rails == 0
 
 
-def test_more_keys_than_a_window_allows_close_the_rail(target: FalseTarget) -> None:
+def test_target_that_sends_too_many_rkeys_gets_its_connection_closed(target: FalseTarget) -> None:
     target.submit(5)
     target.say(SCOPE, target.asked(), *[(0, 1, 0, 0, 0)] * 2049)
     target.link.poll(1.0)

@@ -38,7 +38,7 @@ def pack(kind, window, epoch, op=0, count=0):
     return COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0)
 
 
-def test_fragmented_grant_gets_exact_windows_once_they_are_allocated(rig, port):
+def test_grant_of_scattered_ranges_gets_one_memory_window_per_range_once_enough_are_allocated(rig, port):
     target = rig.target()
     offsets = np.arange(600, dtype=np.uint64) * 64
     windows = iter(range(1, 1 << 20))
@@ -64,14 +64,14 @@ def test_fragmented_grant_gets_exact_windows_once_they_are_allocated(rig, port):
         assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.REM_ACCESS_ERR
 
 
-def test_killed_target_exits_although_its_rails_share_windows(tmp_path):
+def test_killed_target_exits_although_its_connections_share_memory_windows(tmp_path):
     with Popen([sys.executable, "-m", "tests.rdma.windows_child", tmp_path], stdin=PIPE, stdout=PIPE) as target:
         assert target.stdout.readline() == b"bound\n"
         target.kill()
         target.wait(40)  # Soft-RoCE waits at least 50 s for a window that is older than its queue pair.
 
 
-def test_region_keys_carry_completed_and_aborted_handoffs(rig, region_target):
+def test_handoffs_complete_and_abort_cleanly_with_whole_region_rkeys(rig, region_target):
     source = rig.source(POLICIES[Path.RDMA])
     gate = region_target.gate
     for is_aborted in (False, True, False):
@@ -91,7 +91,7 @@ def test_region_keys_carry_completed_and_aborted_handoffs(rig, region_target):
 
 
 @pytest.mark.parametrize("behavior", ["releases", "is silent", "has a write in flight"])
-def test_region_key_is_fenced_by_a_release_or_by_queue_pair_teardown(region_target, port, behavior):
+def test_revoked_blocks_are_freed_once_the_peer_gives_up_its_region_rkey_or_loses_its_queue_pair(region_target, port, behavior):
     grant = region_target.gate.open(16)
     with RawPeer(region_target, port) as peer:
         first, *_ = peer.keys(grant)

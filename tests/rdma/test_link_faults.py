@@ -70,7 +70,7 @@ async def router(fleet):
 
 
 @pytest.mark.parametrize("kind", ["lossy", "slow", "dead"])
-async def test_a_bad_transfer_gets_its_rail_probed_without_an_order(fleet, router, kind):
+async def test_sidecar_probes_a_rail_after_a_bad_transfer_without_a_request_from_the_router(fleet, router, kind):
     async with fleet.handing_off([(1, 2)], 0.5, num_tokens=128):
         num_before = fleet.outcomes["rdma"]
         async with asyncio.timeout(90):
@@ -84,7 +84,7 @@ async def test_a_bad_transfer_gets_its_rail_probed_without_an_order(fleet, route
 
 
 @pytest.mark.parametrize("fault", [{"fraction": 0.03}, {"loss": 1.0}], ids=["slow", "dead"])
-async def test_a_link_is_judged_although_its_port_stays_busy(fleet, router, fault):
+async def test_faulty_link_is_detected_although_other_traffic_saturates_its_port(fleet, router, fault):
     async with fleet.handing_off([(1, 4)] * 2, 0.0, num_tokens=512):
         await router.probe(3)
         assert router.link.state != "degraded", "a saturated port is not a faulty one"
@@ -97,7 +97,7 @@ async def test_a_link_is_judged_although_its_port_stays_busy(fleet, router, faul
     assert {"suspect", "degraded"} & set(verdicts), verdicts
 
 
-async def test_a_starved_receiver_is_not_a_slow_link(fleet, router):
+async def test_cpu_starved_receiver_is_not_reported_as_a_degraded_link(fleet, router):
     """The process stops as under a cgroup's limit, and its port slows down as a starved host's soft-RoCE does."""
     process = fleet.sidecars[2].process
 
@@ -120,7 +120,7 @@ async def test_a_starved_receiver_is_not_a_slow_link(fleet, router):
     assert min(probe.cpu_wait_fraction for probe in probes) > 0.5
 
 
-async def test_a_rail_that_the_peer_lacks_is_no_fault(fleet):
+async def test_rail_that_the_peer_lacks_is_not_probed(fleet):
     assert {probe.rail for probe in await Router(fleet, 3).start()} == {"rxe1_h3/1"}
 
 

@@ -51,11 +51,13 @@ def pair(adapter: Adapter, gid: Gid) -> Iterator[tuple[Queue, Queue]]:
         yield one, other
 
 
-def test_a_port_reaches_itself(adapter: Adapter, gid: Gid) -> None:
+def test_rdma_write_and_read_succeed_in_loopback_on_one_port(adapter: Adapter, gid: Gid) -> None:
     write_and_read(adapter, gid)
 
 
-def test_only_a_bound_window_can_be_written_and_only_until_it_is_revoked(adapter: Adapter, pair: tuple[Queue, Queue]) -> None:
+def test_only_a_bound_memory_window_can_be_written_and_only_until_it_is_revoked(
+    adapter: Adapter, pair: tuple[Queue, Queue]
+) -> None:
     writer, owner = pair
     pages = np.arange(4 * PAGE, dtype=np.uint32).view(np.uint8).reshape(-1, PAGE)
     before = pages.copy()
@@ -70,7 +72,9 @@ def test_only_a_bound_window_can_be_written_and_only_until_it_is_revoked(adapter
     assert (pages[[0, 1, 3]] == before[[0, 1, 3]]).all()
 
 
-def test_a_window_has_bounds(port: Port, adapter: Adapter, pair: tuple[Queue, Queue], request: pytest.FixtureRequest) -> None:
+def test_write_outside_a_memory_window_fails_with_a_remote_access_error(
+    port: Port, adapter: Adapter, pair: tuple[Queue, Queue], request: pytest.FixtureRequest
+) -> None:
     if port.driver == "rxe":
         request.applymarker(pytest.mark.xfail(reason="soft RoCE lets a window's key reach all of its memory", strict=True))
     writer, owner = pair
@@ -135,7 +139,7 @@ def test_inline_size_is_reduced_to_what_the_device_allows(adapter: Adapter, monk
         assert queue.capacity.inline < 1 << 20
 
 
-def test_a_depth_that_the_device_refuses_is_reduced(adapter: Adapter, gid: Gid, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queue_depth_that_the_device_refuses_is_reduced(adapter: Adapter, gid: Gid, monkeypatch: pytest.MonkeyPatch) -> None:
     create = adapter.verbs.QP
 
     def create_up_to_3000(pd: Any, init: Any, start: Any) -> Any:

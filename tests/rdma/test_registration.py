@@ -66,7 +66,7 @@ def lets_others_run(call):
     return state["ran"]
 
 
-def test_a_call_that_holds_the_gil_is_noticed():
+def test_gil_detection_helper_notices_a_call_that_holds_the_gil():
     sleep_with_gil = ctypes.PyDLL(None).usleep
     assert not lets_others_run(lambda: sleep_with_gil(50_000))
 
@@ -89,7 +89,7 @@ def test_other_threads_run_during_a_registration(port, memory, closed):
     assert any(all(register_and_close()) for _ in range(MAX_ATTEMPTS))
 
 
-def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
+def test_dropped_or_refused_memory_registration_leaks_no_rdma_resources(adapter):
     memory = np.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), np.uint8)
     before = resources()
     adapter.register(memory.ctypes.data, len(memory), readable=False)
@@ -99,7 +99,7 @@ def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
     assert resources() == before
 
 
-def test_a_dma_buf_gets_the_keys_of_its_own_registration(adapter, monkeypatch):
+def test_dma_buf_is_registered_at_its_offset_and_deregistered_on_close(adapter, monkeypatch):
     """Soft-RoCE has no dma-bufs, so host memory is registered at the requested IOVA in their place."""
     library = registration.load_library()
     memory = np.zeros(mmap.PAGESIZE, np.uint8)

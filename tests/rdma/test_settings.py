@@ -25,7 +25,7 @@ print(found)
 """
 
 
-async def test_daemon_flags_reach_the_wire(tmp_path, hosts):
+async def test_sidecar_rdma_flags_appear_in_the_sent_packets(tmp_path, hosts):
     flags = ["--rdma-traffic-class=106", "--rdma-mtu=1024", "--rdma-chain-length=3", "--rdma-queue-depth=2048"]
     flags += ["--rdma-devices=rxe:1", "--rdma-timeout=16"]
     async with daemons(tmp_path, hosts, flags=(flags, ["--rdma-protection=region"])) as pair:
@@ -44,7 +44,7 @@ async def test_daemon_flags_reach_the_wire(tmp_path, hosts):
         assert sum(use.broken for use in (await pair.source.status()).rails) == 0
 
 
-def test_addresses_of_this_namespace_are_recognized(port):
+def test_ipv4_gids_of_this_network_namespace_are_local_and_have_a_netdev(port):
     assert all(gid.is_local and gid.netdev for gid in port.gids if gid.address.version == 4)
 
 

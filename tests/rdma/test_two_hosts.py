@@ -65,7 +65,7 @@ def test_two_hosts_write_to_each_other(family: str, hosts: tuple[Host, Host], st
         assert reader.ask("show") == [writer.process.pid % 251 + 1]
 
 
-def test_a_killed_peer_is_noticed_and_leaves_nothing(hosts: tuple[Host, Host], start: Start) -> None:
+def test_a_killed_peer_is_noticed_and_leaks_no_resources(hosts: tuple[Host, Host], start: Start) -> None:
     a, b = hosts
     before = resources(b)
     one = start(a, b.ipv4)

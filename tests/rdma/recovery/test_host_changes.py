@@ -52,7 +52,7 @@ async def test_rdma_recovers_when_both_mtus_are_lowered(network, tmp_path):
 
 
 @pytest.mark.extended
-async def test_idle_rails_end_when_their_only_cable_is_pulled(network, tmp_path):
+async def test_idle_rdma_connections_close_when_their_cable_is_pulled_and_return_with_it(network, tmp_path):
     rail = network.add_rail()
     async with start_sidecars(tmp_path, num_rails=3) as sidecars:
         await sidecars.expect_rdma(rail)
@@ -113,7 +113,7 @@ async def test_rdma_recovers_when_a_device_is_deleted_and_created_again(network,
 
 
 @pytest.mark.extended
-async def test_devices_are_renamed_and_new_ones_take_their_names(network, tmp_path):
+async def test_rdma_keeps_working_when_devices_are_renamed_and_new_ones_take_their_names(network, tmp_path):
     """udev renames a device after it has appeared, and the kernel then gives the free name to the next device."""
     old = network.add_rail()
     async with start_sidecars(tmp_path, num_rails=2) as sidecars:

@@ -12,7 +12,7 @@ from tests.rdma.recovery.sidecars import RULE_SECONDS
 
 
 @pytest.mark.extended
-async def test_one_of_eight_rails_works_and_is_then_renamed(network, tmp_path):
+async def test_sidecar_finds_the_only_working_rail_of_eight_and_finds_it_again_after_a_rename(network, tmp_path):
     for number in range(8):
         addresses = [[f"10.81.{subnet}.{10 * host + number}/24" for subnet in range(3)] for host in (1, 2)]
         rail = network.add_rail(addresses=addresses)

@@ -24,14 +24,14 @@ def release(tmp_path_factory):
     return "env", f"PYTHONPATH={folder}"
 
 
-async def test_every_path_uses_rdma_in_both_directions(network, tmp_path, release):
+async def test_sidecars_of_the_previous_and_current_release_use_rdma_in_both_directions(network, tmp_path, release):
     rail = network.add_rail()
     async with start_sidecars(tmp_path, released=release) as sidecars:
         await sidecars.expect_rdma(rail)
 
 
 @pytest.mark.extended
-async def test_both_rails_return_after_the_current_host_has_reloaded_a_device(network, tmp_path, release):
+async def test_both_rails_to_a_previous_release_peer_recover_after_a_local_device_is_recreated(network, tmp_path, release):
     rails = [network.add_rail() for _ in range(2)]
     async with start_sidecars(tmp_path, num_rails=2, released=release) as sidecars:
         await sidecars.expect_rdma(*rails)
