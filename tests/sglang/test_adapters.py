@@ -89,7 +89,7 @@ def count_hits(rig, name, adapter, prompt):
 
 
 @pytest.mark.healthy_fleet
-def test_restart_on_replaced_files_does_not_hit_older_kv(rig):
+def test_server_restarted_on_replaced_lora_files_does_not_hit_older_kv(rig):
     prompt = make_prompt("restart")
     directory = rig.root / "ad"
     load(rig.decode, "ad", rig.root / "copy")
@@ -102,7 +102,7 @@ def test_restart_on_replaced_files_does_not_hit_older_kv(rig):
     assert count_hits(rig, "fixed", rig.old, prompt) == NUM_STORED
 
 
-def test_store_follows_the_content_of_reloaded_adapters(rig, tmp_path):
+def test_store_hits_depend_on_the_content_of_a_reloaded_lora_adapter(rig, tmp_path):
     def reload(name, adapter):
         for server in rig.prefill, rig.decode:
             load(server, name, adapter.write(tmp_path / name))
@@ -116,7 +116,7 @@ def test_store_follows_the_content_of_reloaded_adapters(rig, tmp_path):
     assert count_hits(rig, "second", rig.old, prompt) == NUM_STORED
 
 
-def test_adapter_that_differs_fails_only_its_own_requests(rig, tmp_path):
+def test_lora_adapter_that_differs_between_instances_fails_only_its_own_requests(rig, tmp_path):
     prompt = make_prompt("rolling")
     load(rig.prefill, "rolling", rig.root / "copy")
     load(rig.decode, "rolling", rig.new.write(tmp_path))
@@ -163,7 +163,7 @@ def test_retracted_request_does_not_continue_on_another_adapter(rig, tmp_path):
     assert_idle(rig.prefill, rig.decode)
 
 
-def test_stream_resumes_only_with_the_content_that_its_adapter_had(rig):
+def test_stream_resumes_only_on_a_lora_adapter_with_the_same_content(rig):
     def install(adapter):
         for server in rig.prefill, rig.decode:
             load(server, "rolling", adapter.write(rig.root / "rolling"))

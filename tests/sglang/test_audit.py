@@ -59,7 +59,7 @@ def test_verify_passes_with_experts_and_data_parallelism_and_locates_a_fault(moe
 @pytest.mark.parametrize(
     ("kind", "place"), [("scaled", ("layer 0", 0)), ("bit", ("layer 1", 2)), ("token counts", ("metadata", 4))]
 )
-def test_smallest_damage_to_a_handoff_is_located(moe, kind, place):
+def test_audit_locates_the_smallest_corruption_of_a_handoff(moe, kind, place):
     with moe.servers.planting(when="received", kind=kind, layer=1, block=2):
         assert get_place(audit(moe.router.url, PAIR, draw(kind, 70))) == ("decode", 0, *place, "hand-off")
 
@@ -73,7 +73,7 @@ def test_audit_detects_a_changed_first_token(moe):
 
 
 @pytest.mark.sglang_ci
-def test_verify_passes_for_a_move_and_a_failover(agents):
+def test_verify_passes_for_a_request_migration_and_a_failover(agents):
     check_passes(agents.router.url, ("move", "failover"), select("move", "failover"))
 
 
@@ -95,7 +95,7 @@ def test_verify_passes_and_cleans_up(pair):
 
 
 @pytest.mark.parametrize("kind", ["foreign", "heads", "twice"])
-def test_verify_locates_a_wrong_handoff(servers, pair, kind):
+def test_verify_locates_a_corrupted_handoff(servers, pair, kind):
     with servers.planting(when="received", kind=kind, layer=1, block=1):
         assert find_faults(pair.url, "hand-off") == {("decode-0", 0, "layer 1", 1, "hand-off")}
 
@@ -114,7 +114,7 @@ def test_verify_locates_wrong_kv_in_the_store(servers, pair, fault, place):
         assert find_faults(pair.url, "memory") == {("prefill-0", *place, "store")}
 
 
-def test_orders_of_clients_are_ignored(pair):
+def test_audit_instructions_in_a_client_request_are_ignored(pair):
     sampling = {"max_new_tokens": 1, "custom_params": {"kvferry_audit": {"action": "collect", "id": "x", "room": "1"}}}
     body = {"input_ids": draw("client", 40), "bootstrap_room": 1, "sampling_params": sampling}
     assert "kvferry_audit" not in pair.prefill.post("/generate", **body).raise_for_status().text
@@ -196,7 +196,7 @@ def test_continuous_audit_suspends_a_pair_with_a_wrong_handoff(servers, pair):
 
 
 @pytest.mark.healthy_fleet
-def test_latent_is_audited_on_each_rank(tmp_path):
+def test_mla_latent_kv_is_audited_on_each_rank(tmp_path):
     model = tiny_deepseek(tmp_path / "model")
     config = json.loads((model / "config.json").read_text())
     config["rope_parameters"] |= {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 1024}  # Needed on CPUs.

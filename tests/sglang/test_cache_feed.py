@@ -44,14 +44,14 @@ def check_late_router(servers, early, prefill, decode, page_size):
 
 
 @pytest.mark.sglang_ci
-def test_late_router_finds_cached_prefixes_with_a_store_and_kv_events(moe, servers):
+def test_router_started_after_the_engine_finds_cached_prefixes_with_a_store_and_kv_events(moe, servers):
     check_late_router(servers, moe.router, moe.prefill, moe.decode, PAGE_SIZE)
 
 
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.healthy_fleet
-def test_late_router_finds_cached_prefixes_with_the_default_page_size_and_two_api_servers(servers):
+def test_router_started_after_the_engine_finds_cached_prefixes_with_the_default_page_size_and_two_api_servers(servers):
     flags = "--page-size=1", "--dp-size=2", "--tokenizer-worker-num=2"
     prefill = servers.start_instance("prefill", "prefill", *flags, SGLANG_CPU_OMP_THREADS_BIND="0|1")
     flags = "--page-size=1", "--disaggregation-decode-enable-radix-cache"

@@ -124,7 +124,7 @@ def aborted_mid_read(direct):
 
 @pytest.mark.parametrize("source", ["prefill", "other"], ids=["tp2", "tp1-chunked"])
 @pytest.mark.healthy_fleet
-def test_tokens_equal_a_single_server_and_the_path_is_nixl(direct, source):
+def test_handoff_over_nixl_gives_the_tokens_of_a_single_server(direct, source):
     prefill = getattr(direct, source)
     sent = count_sent_bytes(prefill)
     by_nixl = count_nixl_bytes(prefill)
@@ -140,7 +140,7 @@ def test_prompt_that_decode_has_fully_cached_gives_the_same_tokens(direct):
     assert read_tokens(pair.generate(PROMPTS[-2])) == direct.prefix
 
 
-def test_late_read_from_a_frozen_source_spoils_no_other_request(direct):
+def test_aborted_nixl_read_that_completes_late_corrupts_no_other_request(direct):
     pair = Pair(direct.other, direct.decode)
     with aborted_mid_read(direct):
         assert [read_tokens(pair.generate(prompt)) for prompt in REFILL] == direct.refill
@@ -150,7 +150,7 @@ def test_late_read_from_a_frozen_source_spoils_no_other_request(direct):
     assert read_tokens(Pair(direct.prefill, direct.decode).generate(ABORTED)) == direct.expected[0]
 
 
-def test_held_pages_outlast_flushes_memory_release_and_retraction(direct):
+def test_pages_of_a_stalled_nixl_read_stay_reserved_through_flush_memory_release_and_retraction(direct):
     decode = direct.decode
     with aborted_mid_read(direct):
         assert not decode.post("/flush_cache").is_success
@@ -168,7 +168,7 @@ def test_held_pages_outlast_flushes_memory_release_and_retraction(direct):
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
-def test_released_memory_is_registered_again(direct, side):
+def test_nixl_handoffs_work_after_kv_memory_is_released_and_resumed(direct, side):
     prefill = direct.prefill
     pair = Pair(direct.prefill, direct.decode)
     assert read_tokens(pair.generate(PROMPTS[3])) == direct.expected[3]

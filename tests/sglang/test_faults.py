@@ -113,7 +113,7 @@ def test_client_disconnect_aborts_a_request_that_waits_for_kv(fleet):
 
 @pytest.mark.parametrize("process", ["sidecar", "engine"])
 @pytest.mark.parametrize("side", ["prefill", "decode"])
-def test_death_gives_a_clean_error_and_returns_all_blocks(fleet, side, process):
+def test_engine_or_sidecar_death_during_a_transfer_gives_a_clean_error_and_returns_all_blocks(fleet, side, process):
     instance, survivor = (fleet.prefill, fleet.decode)[:: 1 if side == "prefill" else -1]
     victim = instance.sidecar if process == "sidecar" else instance
     version = instance.get("/model_info").json()["weight_version"]

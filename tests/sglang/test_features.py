@@ -16,7 +16,7 @@ def read_features(router):
 
 
 @pytest.mark.sglang_ci
-def test_default_fleet_lacks_only_the_audit_key_that_its_schedulers_report(fleet):
+def test_audits_are_the_only_feature_that_a_default_fleet_reports_as_off(fleet):
     found = read_features(fleet.router)
     for instance in (fleet.prefill, fleet.decode):
         assert {name: off["expected"] for name, off in found[instance.url].items()} == {"audits": True}

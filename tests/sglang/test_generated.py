@@ -16,7 +16,7 @@ def simulate(*flags):
 
 
 @pytest.mark.sglang_ci
-def test_seeds_pass_with_fp8_context_parallelism_and_a_store():
+def test_seeded_simulations_pass_with_fp8_context_parallelism_and_a_store():
     output = simulate("--seeds=3", "--family=stored_replicas")
     assert "'early loaded prefix'" in output
     assert "'audit right'" in output
@@ -24,7 +24,7 @@ def test_seeds_pass_with_fp8_context_parallelism_and_a_store():
 
 @pytest.mark.extended
 @pytest.mark.timeout(3600)
-def test_seeds_pass_in_all_families_and_find_the_planted_bugs():
+def test_seeded_simulations_pass_for_all_model_families_and_find_the_injected_bugs():
     output = simulate("--seeds=30", "--planted")
     assert output.count("found by seed") == 16
     assert "'moved'" in output

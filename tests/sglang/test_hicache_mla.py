@@ -29,7 +29,7 @@ def store(server, first_token):
     return tokens
 
 
-def test_ranks_share_a_pool_and_keep_the_pages_of_a_released_sidecar(servers, tmp_path):
+def test_mla_ranks_share_one_store_pool_and_still_hit_pages_stored_by_an_earlier_release(servers, tmp_path):
     servers.model = tiny_deepseek(tmp_path / "model")
     disk = tmp_path / "disk"
     config = json.loads((servers.model / "config.json").read_text())

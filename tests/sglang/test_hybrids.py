@@ -91,7 +91,7 @@ def check_pair(gemma, prefill, decode):
 
 
 @pytest.mark.sglang_ci
-def test_windows_are_handed_off_and_pass_sglangs_checksums(gemma):
+def test_sliding_window_pages_are_handed_off_and_pass_sglangs_checksums(gemma):
     check_pair(gemma, gemma.prefill, gemma.decode)
     assert np.abs(gemma.logprobs[0] - gemma.logprobs[PROMPTS.index(OTHER_FIRST_PAGE)]).max() > 5e-3, (
         "the whole prompt must matter"
@@ -141,12 +141,12 @@ async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
 
 
 @pytest.mark.sglang_ci
-async def test_request_moves_with_its_sliding_window_kv(gemma, caplog):
+async def test_request_migrates_with_its_sliding_window_kv(gemma, caplog):
     """The router takes the instance for two, which saves starting another."""
     assert await move_stream(gemma, gemma.decode, gemma.decode, caplog)
 
 
-async def test_window_moves_to_another_instance_unless_it_has_slid_too_far(gemma, caplog):
+async def test_request_migrates_with_its_sliding_window_kv_unless_the_window_has_advanced_too_far(gemma, caplog):
     flags = CHECKSUMS, "--disaggregation-decode-enable-radix-cache"
     eager = gemma.start_instance("eager", "decode", *flags, SGLANG_SWA_EVICTION_INTERVAL="1")
     assert await move_stream(gemma, gemma.decode, eager, caplog)
@@ -168,7 +168,7 @@ def test_windows_cross_tensor_parallel_sizes_and_are_audited(gemma, wide):
 
 
 @pytest.mark.healthy_fleet
-def test_windows_take_a_direct_path(gemma):
+def test_sliding_window_kv_is_handed_off_without_host_staging(gemma):
     prefill = gemma.start_instance("nixl-prefill", "prefill", "--chunked-prefill-size=128", **NIXL)
     decode = gemma.start_instance("nixl-decode", "decode", overlaps=True, **NIXL)
     gemma.verify_fleet(prefill, decode)
@@ -193,7 +193,7 @@ def count_hits(gemma, prefill, salt):
 
 
 @pytest.mark.sglang_ci
-def test_a_restarted_and_a_second_instance_hit_the_store_at_other_sizes(gemma, wide):
+def test_a_restarted_and_a_second_instance_hit_the_store_at_other_parallel_sizes(gemma, wide):
     assert count_hits(gemma, wide, SALT) == NUM_STORED  # The single server has left these pages on the disk.
     for seconds in 1.5, 3, 6, 12, 24:  # until the directory lists the blocks; a reader that misses stores the prompt itself
         assert count_hits(gemma, wide, f"after {seconds}") == 0

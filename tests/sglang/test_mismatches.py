@@ -19,7 +19,7 @@ def test_unsupported_option_stops_the_server(servers):
     assert "the kvferry transfer backend does not support --enable-pd-role-switch" in server.log.read_text()
 
 
-def test_request_is_refused_by_name_if_the_only_decode_instance_left_has_another_page_size(servers):
+def test_request_is_refused_with_the_cause_if_the_only_decode_instance_left_has_another_page_size(servers):
     router = servers.start_router("router", "--idle-timeout=20")  # A request that waits gets 504.
     prefill, matching = (servers.start_instance(mode, mode, router=router) for mode in ("prefill", "decode"))
     other = servers.start_instance("large-pages", "decode", "--page-size=32", router=router)

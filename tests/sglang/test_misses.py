@@ -18,7 +18,7 @@ def router(tmp_path_factory):
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["openai", "anthropic"])
-async def test_planted_misses_are_named(router, index):
+async def test_provoked_cache_misses_are_reported_with_their_cause(router, index):
     async with calling(router.url, PAGE_SIZE) as callers:
         caller = callers[index]
         first = await caller.send(chat := Chat((write_text(100),)))

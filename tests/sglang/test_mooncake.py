@@ -6,7 +6,7 @@ from tests.sglang.checks import PROMPTS, generate_all, open_room
 
 
 @pytest.mark.healthy_fleet
-def test_router_drives_a_mooncake_pair_that_kvferry_refuses_to_mix_with(fleet, servers):
+def test_router_serves_a_mooncake_pair_but_kvferry_decode_refuses_a_mooncake_prefill(fleet, servers):
     prefill, decode = (servers.start_instance(mode, mode, backend="mooncake_tcp") for mode in ("prefill", "decode"))
     servers.verify_fleet(prefill, decode)
     router = servers.start_router("router", "--engine=sglang", f"--prefill={prefill.wait().url}", f"--decode={decode.wait().url}")

@@ -51,7 +51,7 @@ def test_chat_streams_and_anthropic_messages_equal_a_single_server(fleet):
 
 
 @pytest.mark.sglang_ci
-def test_ttft_has_the_time_to_tokenize(fleet):
+def test_ttft_breakdown_includes_the_tokenization_time(fleet):
     for path in ("/v1/chat/completions", "/v1/messages"):
         response = fleet.router.post(path, **CHAT, stream=True).raise_for_status()
         assert "x-kvferry-tokenize" not in response.headers
@@ -60,7 +60,7 @@ def test_ttft_has_the_time_to_tokenize(fleet):
 
 
 @pytest.mark.sglang_ci
-async def test_streams_resume_after_two_cuts(fleet):
+async def test_streams_resume_after_two_connection_cuts(fleet):
     # /v1/responses would check the model's name, which SGLang changes when another test updates the weights.
     names = "reasoning on /v1/messages", "schema", "logprobs"
     async with cutting(fleet.prefill.url, fleet.decode.url, engine=Engine.SGLANG) as (router, cutter):
@@ -102,7 +102,7 @@ def test_invalid_requests_get_the_error_of_sglang(fleet):
 
 
 @pytest.mark.sglang_ci
-def test_handoff_of_other_tokens_is_refused(fleet):
+def test_handoff_is_refused_if_prefill_and_decode_have_different_prompt_tokens(fleet):
     room = open_room(fleet.prefill)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(fleet.prefill.generate, PROMPTS[4][::-1], **room)
@@ -131,7 +131,7 @@ def test_model_info_says_when_weights_are_unidentified(fleet, model):
     wait_until(lambda: fleet.router.generate(PROMPTS[1]).is_success, "the pair serves again")
 
 
-def test_handoffs_need_equal_identified_weights(fleet, model):
+def test_handoffs_require_both_instances_to_have_the_same_known_weights(fleet, model):
     pair = Pair(fleet.prefill, fleet.decode)
     try:
         fleet.prefill.post("/update_weights_from_disk", model_path=str(model)).raise_for_status()

@@ -101,7 +101,7 @@ def test_router_answers_as_a_single_server(fleet, name):
 
 
 @pytest.mark.parametrize("path", ["/server_info", "/get_server_info", "/v1/loads"])
-def test_instance_information_has_all_but_the_command_line(fleet, path):
+def test_router_returns_sglangs_server_info_without_the_launch_command(fleet, path):
     assert fleet.router.get(path).json().keys() == fleet.decode.get(path).json().keys() - {"launch_command"}
     assert "launch_command" not in fleet.router.get(path).text
 

@@ -30,7 +30,7 @@ def find_prefill_ranks(router, decode, prompt):
 @pytest.mark.sglang_ci
 @pytest.mark.parametrize("rank", [0, 1])
 @pytest.mark.parametrize("name", ["routed_dp_rank", "disagg_prefill_dp_rank", "x-data-parallel-rank"])
-def test_batch_is_prefilled_on_the_rank_that_it_names(moe, name, rank):
+def test_batch_is_prefilled_on_the_dp_rank_that_the_client_requests(moe, name, rank):
     prompts = draw_prompts(f"{name} {rank}")
     retries = moe.router.sum_metric("kvferry_request_retries_total")
     fields, headers = ({}, {name: str(rank)}) if name.startswith("x-") else ({name: rank}, {})
@@ -43,7 +43,7 @@ def test_batch_is_prefilled_on_the_rank_that_it_names(moe, name, rank):
 
 
 @pytest.mark.sglang_ci
-def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
+def test_client_chosen_dp_rank_gives_the_same_tokens_under_any_placement_policy(moe, servers):
     urls = (f"--prefill={moe.prefill.url}", f"--decode={moe.decode.url}")
     prompts = draw_prompts("placement")
     by_load = servers.start_router("by-load", "--engine=sglang", *urls, "--placement=load").wait()
@@ -56,7 +56,7 @@ def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.healthy_fleet
-def test_conversations_stay_on_their_ranks(servers):
+def test_turns_of_a_conversation_are_routed_to_the_same_dp_rank(servers):
     router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
     options = {"SGLANG_CPU_OMP_THREADS_BIND": "0|1"}
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{next(ports)}"})

@@ -55,7 +55,7 @@ def add_decode(qwen):
 
 
 @pytest.mark.sglang_ci
-def test_states_are_handed_off_from_two_pipeline_stages_and_the_audit_locates_a_zeroed_one(qwen):
+def test_recurrent_states_are_handed_off_from_two_pipeline_stages_and_the_audit_locates_a_zeroed_one(qwen):
     qwen.reference.check_pair(qwen.prefill, qwen.decode)
     assert "handing off cache groups: kv, mamba" in qwen.prefill.log.read_text()
     assert qwen.prefill.sidecar.sum_metric('kvferry_sidecar_transfer_bytes_total{path="nixl"')
@@ -120,7 +120,7 @@ def test_retraction_under_the_overlap_scheduler_keeps_the_state(qwen):
         assert "KV cache pool is full. Retract requests." in decode.log.read_text()
 
 
-def test_verify_passes_and_reports_a_zeroed_state(qwen):
+def test_verify_passes_and_reports_a_zeroed_recurrent_state(qwen):
     check_passes(qwen.router.wait().url, CHECKS)
     with qwen.planting(when="received", kind="zeroed", layer=2, block=0):
         faults = find_faults(qwen.router.wait().url, "hand-off")

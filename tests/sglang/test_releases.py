@@ -23,7 +23,7 @@ def pretend_release(directory, plugin=""):
     return {"PYTHONPATH": f"{directory}:{CPU_ENVIRONMENT['PYTHONPATH']}"}
 
 
-def test_newer_release_hands_off_with_a_warning(fleet, servers, tmp_path):
+def test_newer_sglang_version_hands_off_with_a_warning(fleet, servers, tmp_path):
     decode = servers.start_instance("newer", "decode", **pretend_release(tmp_path)).wait()
     decode.post("/update_weight_version", new_version=fleet.prefill.get("/model_info").json()["weight_version"])
     assert read_tokens(Pair(fleet.prefill, decode).generate(PROMPTS[0])) == fleet.expected[0]
@@ -32,7 +32,7 @@ def test_newer_release_hands_off_with_a_warning(fleet, servers, tmp_path):
 
 
 @pytest.mark.parametrize("feature", ["hand-offs", "store"])
-def test_release_without_a_weight_update_hook_is_refused_by_name(servers, tmp_path, feature):
+def test_sglang_version_without_a_weight_update_hook_is_refused_with_the_hooks_name(servers, tmp_path, feature):
     environment = pretend_release(tmp_path, REMOVE_NAMES)
     if feature == "store":
         server = servers.start_sglang(feature, *build_hicache_arguments(tmp_path), **environment)

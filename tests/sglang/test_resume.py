@@ -44,7 +44,7 @@ CASES = {
 
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_resumes_after_a_cut_at_any_event(agents, name, number):
+async def test_stream_resumes_after_a_connection_cut_at_any_event(agents, name, number):
     async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
         await check_cuts(router.url, cutter, CASES[name])
         assert await count(router, "resumed") >= 3
@@ -59,7 +59,7 @@ async def test_tokens_that_produce_no_event_are_recorded_for_resuming(agents, nu
 
 @pytest.mark.sglang_ci
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
-async def test_results_that_pile_up_are_parsed_one_by_one(agents, number):
+async def test_resumed_stream_parses_its_tool_call_correctly_when_scheduler_outputs_queue_up(agents, number):
     """The API server freezes after a failover, while the scheduler generates the text and the tool call that follows it."""
     decode = agents.decodes[number]
     case = build_case(CHAT, 40, tools=TOOLS[CHAT])
@@ -84,7 +84,7 @@ async def test_results_that_pile_up_are_parsed_one_by_one(agents, number):
         assert await count(router, "resumed") >= 1
 
 
-async def test_clients_cannot_supply_output(agents):
+async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(agents):
     path, body = build_case(TEXT, **ONLY_BYTES)
     params = {"kvferry_earlier_output": "[[70,71]]", "kvferry_computation": "null", "kvferry_offer": "malformed"}
     forged = {"kvferry_trail": "[0,5,2,[[[70,71]]]]\n", "kvferry_prompt": "[1]", "custom_params": params}
@@ -100,7 +100,7 @@ async def test_clients_cannot_supply_output(agents):
     ("stream", "is_spoiled"),
     [(True, False), (False, False), (True, True), (False, True)],
 )
-async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, stream, is_spoiled):
+async def test_request_migrates_with_its_kv_or_else_is_prefilled_again(agents, stream, is_spoiled):
     case = build_case(TEXT, 100, logprobs=1, ignore_eos=True, **ONLY_BYTES)
     cutters = [Cutter(each.url, has_plugin=True, spoils_offers=is_spoiled) for each in agents.decodes]
 
@@ -139,7 +139,7 @@ async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, strea
 
 
 @pytest.mark.parametrize("drains", [True, False], ids=["drain", "sigterm"])
-async def test_leaving_instance_moves_its_requests(agents, drains):
+async def test_draining_instance_migrates_its_requests(agents, drains):
     router = agents.router
     leaving = agents.decodes[drains]
     long = {"ignore_eos": True, **ONLY_BYTES}

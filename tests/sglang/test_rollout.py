@@ -118,7 +118,7 @@ async def test_agent_requests_move_with_their_kv_despite_harmless_differences_in
     assert_idle(*agents.decodes)
 
 
-async def test_agents_finish_their_turn_before_they_get_other_weights(agents, extra, checkpoint):
+async def test_running_request_is_not_migrated_to_other_weights_but_the_next_turn_uses_them(agents, extra, checkpoint):
     """Both pairs announce the same weight version, so only the target can tell that they differ."""
     flags = (*AGENT_FLAGS, f"--model-path={checkpoint}")
     new = [extra.start_instance(mode, mode, *flags, overlaps=True) for mode in ("prefill", "decode")]
@@ -192,7 +192,7 @@ def test_target_refuses_to_resume_with_another_model_or_settings_and_names_the_d
     assert "Traceback" not in odd.log.read_text()
 
 
-async def test_target_adopts_the_prompt_and_the_sampling_defaults_but_not_a_parser(agents, odd, caplog):
+async def test_migration_target_adopts_the_prompt_and_sampling_defaults_but_refuses_another_tool_parser(agents, odd, caplog):
     cases = [build_case(CHAT, 80, **ENDLESS), build_case(CHAT, 80, tools=TOOLS[CHAT], ignore_eos=True)]
     async with Rollout((agents.prefill, agents.decodes[0]), (agents.prefill, odd)) as rollout:
         for case, outcome in zip(cases, ("moved", "stayed"), strict=True):
@@ -207,7 +207,7 @@ async def test_target_adopts_the_prompt_and_the_sampling_defaults_but_not_a_pars
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["down", "just died"])
-async def test_move_needs_no_prefill_instance(agents, is_known):
+async def test_request_migration_needs_no_prefill_instance(agents, is_known):
     async with roll(agents) as rollout:
         expected = await rollout.read(LONG)
         with slowed(agents.decodes[0], 0.3):
@@ -275,7 +275,7 @@ async def check_abort(rollout, cause, stream, rid):
 
 
 @pytest.mark.healthy_fleet
-async def test_requests_leave_several_api_servers_after_sigterm(agents, extra):
+async def test_requests_migrate_from_an_instance_with_several_api_servers_after_sigterm(agents, extra):
     source = extra.start_instance("several", "decode", *AGENT_FLAGS, "--tokenizer-worker-num=2", overlaps=True)
     extra.verify_fleet(agents.prefill, source, *agents.decodes)
     async with Rollout((agents.prefill, source), (agents.prefill, agents.decodes[0])) as rollout:
@@ -294,7 +294,7 @@ async def test_requests_leave_several_api_servers_after_sigterm(agents, extra):
         await eventually(lambda: source.process.poll() is not None, "the instance has exited", 90)
 
 
-async def test_stream_outlives_sigterm_and_a_target_that_stalls_and_dies(agents, extra):
+async def test_stream_outlives_sigterm_and_a_migration_target_that_stalls_and_dies(agents, extra):
     source, target = (extra.start_instance(name, "decode", overlaps=True) for name in ("source", "target"))
     async with Rollout((agents.prefill, source), (agents.prefill, target)) as rollout:
         expected = await rollout.read(LONG)

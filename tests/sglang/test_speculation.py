@@ -51,16 +51,16 @@ def draw(seed, length):
     return random.Random(seed).choices(range(256), k=length)
 
 
-def test_tokens_are_those_of_the_target_model(eagle, model):
+def test_speculative_decoding_gives_the_tokens_of_the_target_model(eagle, model):
     Reference(model, PROMPTS[4:7]).check_pair(eagle.prefill, eagle.decode)
 
 
 @pytest.mark.healthy_fleet
-def test_verify_passes(eagle):
+def test_kvferry_verify_passes_with_speculative_decoding(eagle):
     check_passes(eagle.url, ("hand-off", "speed", "memory", "disk", "load"))
 
 
-def test_stored_pages_cover_the_next_token_and_operators_find_them(eagle):
+def test_eagle_page_keys_include_the_next_token_and_the_admin_api_finds_and_evicts_the_pages(eagle):
     prompt = draw("stored", 20 * PAGE_SIZE + 5)
     branch = [*prompt[: 20 * PAGE_SIZE], prompt[20 * PAGE_SIZE] ^ 1, 7, 7]
     eagle.prefill.generate(prompt, 1).raise_for_status()

@@ -13,7 +13,7 @@ RESHARDED_SECTIONS = {f"{name}, resharded" for name in ("gated delta net", "Kimi
 
 
 @pytest.mark.sglang_ci
-def test_every_state_type_arrives_and_touches_nothing_else(tmp_path):
+def test_every_sglang_state_type_is_handed_off_without_changing_other_memory(tmp_path):
     with Servers(tmp_path, None) as servers:
         sidecars = [servers.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool") for name in ("prefill", "decode")]
         command = [PRELOADED, "-m", "tests.sglang.state_handoffs", *(each.socket_dir for each in sidecars)]

@@ -146,7 +146,7 @@ def single(moe):
 
 @pytest.mark.sglang_ci
 @pytest.mark.parametrize("path", REQUESTS)
-def test_every_request_field_that_selects_an_output_has_a_case(path):
+def test_every_request_field_that_selects_an_output_has_a_test_case(path):
     fields = list_fields(*REQUESTS[path])
     assert "stream" in fields
     covered = {name for table in (EQUAL, EQUAL_AFTER_ONE_TOKEN, REFUSED) for case in table.get(path, ()) for name in case}
@@ -154,7 +154,7 @@ def test_every_request_field_that_selects_an_output_has_a_case(path):
 
 
 @pytest.mark.sglang_ci
-def test_every_output_of_the_scheduler_is_known():
+def test_every_field_of_sglangs_batch_output_is_classified_by_these_tests():
     fields = list_fields("managers/io_struct.py", "BatchStrOutput") - list_fields("managers/io_struct.py", "BaseBatchReq")
     assert fields == set(" ".join(OUTPUTS.values()).split())
 
@@ -179,7 +179,7 @@ def test_last_hidden_state_equals_that_of_a_single_server(moe, single, path, fie
 
 @pytest.mark.sglang_ci
 @pytest.mark.parametrize(("path", "fields"), list_cases(REFUSED) + list_cases(EQUAL_AFTER_ONE_TOKEN))
-def test_output_that_a_split_request_cannot_return_is_refused_by_name(moe, path, fields):
+def test_output_that_a_disaggregated_request_cannot_return_is_named_in_the_refusal(moe, path, fields):
     response = build_case(path, fields, 1).send(moe.router.url)
     assert f"{next(iter(fields))}: is not available" in response.text
     assert response.status_code == 400 or (response.status_code, fields.get("stream")) == (200, True)

@@ -61,7 +61,7 @@ def test_decode_streams_the_first_token_at_admission_by_default(fleet):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_turn_follows_a_prefix_that_the_router_has_not_sent_and_moves_only_new_pages(moe, path):
+def test_next_turn_goes_to_the_rank_whose_kv_events_report_its_prefix_and_transfers_only_new_pages(moe, path):
     def count_computed():
         return {each["dp_rank"]: each["total_prefill_uncached_tokens"] for each in moe.prefill.get("/v1/loads").json()["loads"]}
 

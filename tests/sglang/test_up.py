@@ -24,7 +24,7 @@ def up(servers, model):
     assert up.process.wait(60) == 0
 
 
-def test_up_serves_and_fills_the_store(fleet, up):
+def test_kvferry_up_serves_and_fills_the_store(fleet, up):
     assert read_tokens(up.generate(PROMPTS[0])) == fleet.expected[0]
     wait_until(lambda: up.sum_metric("kvferry_namespace_blocks") >= 900 // 16, "the prompt is stored")
 

@@ -24,7 +24,7 @@ def test_requests_outlast_a_long_step_of_the_only_prefill_instance(fleet, server
     assert_idle(fleet.prefill, fleet.decode)
 
 
-def test_ready_explains_unidentified_weights_and_requests_wait_for_the_version(fleet, model):
+def test_readiness_explains_unversioned_weights_and_requests_wait_until_a_version_is_set(fleet, model):
     instances = (fleet.prefill, fleet.decode)
     sent = count_sent_bytes(fleet.prefill)
     with ThreadPoolExecutor() as pool:
