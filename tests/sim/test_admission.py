@@ -185,7 +185,7 @@ def test_prefill_pressure_is_proportional_to_outstanding_work(run):
 
 
 @pytest.mark.parametrize("role", ["prefill", "decode"])
-def test_a_dead_pool_does_not_look_idle(run, role):
+def test_pool_of_dead_instances_is_not_reported_as_idle(run, role):
     async def scenario(world):
         for number in range(2):
             world.engines[f"{role[0]}{number}"].fault = "dead"
@@ -196,7 +196,7 @@ def test_a_dead_pool_does_not_look_idle(run, role):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_disconnects_and_a_dead_instance_leave_no_slot_taken(run, seed):
+def test_client_disconnects_and_a_dead_instance_leak_no_admission_slot(run, seed):
     async def scenario(world):
         rng = Random(seed)
         loop = asyncio.get_running_loop()

@@ -131,7 +131,7 @@ async def check_serial_abort(seed, world):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_bad_client_costs_others_nothing(seed):
+def test_bad_input_from_one_client_does_not_affect_other_clients(seed):
     simulate(partial(check_bad_client, seed))
 
 
@@ -141,11 +141,11 @@ def test_only_the_faulty_instance_is_avoided(seed):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_starved_router_blames_nobody_and_fails_no_request(seed):
+def test_cpu_starved_router_ejects_no_healthy_instance_and_fails_no_request(seed):
     simulate(partial(check_starved_router, seed))
 
 
-def test_a_starved_router_still_ejects_a_faulty_instance():
+def test_cpu_starved_router_still_ejects_a_faulty_instance():
     async def scenario(world):
         await warm_up(world)
         world.engines["d0"].fault = "frozen"
@@ -249,7 +249,7 @@ def test_a_broken_adapter_does_not_affect_the_base_model():
 
 
 @pytest.mark.parametrize("name", ["p0", "d0"])
-def test_requests_outlast_the_reload_of_their_adapter(name):
+def test_requests_survive_the_reload_of_their_lora_adapter(name):
     async def scenario(world):
         await warm_up(world)
         models = world.engines[name].models
@@ -269,6 +269,6 @@ def test_requests_outlast_the_reload_of_their_adapter(name):
 
 
 @pytest.mark.parametrize("num_earlier", [0, 1, 8], ids=["unknown connector", "serial", "concurrent"])
-def test_no_abort_point_strands_kv(num_earlier):
+def test_aborting_a_request_at_any_moment_leaks_no_kv_blocks(num_earlier):
     for step in range(1, 24):
         simulate(partial(check_abort, num_earlier, step * 0.05), prefill=("p0",), decode=("d0",))

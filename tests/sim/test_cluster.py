@@ -83,7 +83,7 @@ def test_blocks_are_read_from_several_peers_at_once(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.extended
-def test_a_seed_replays_exactly() -> None:
+def test_cluster_simulation_replays_a_seed_exactly() -> None:
     code = "import sys; from tests.sim.world import plan_of, run; print(*run(plan_of(int(sys.argv[1]))).trace, sep='\\n')"
     for seed in (1, 2):
         traces = []
@@ -106,13 +106,13 @@ def found_by(name: str) -> int | None:
 @pytest.mark.extended
 @pytest.mark.timeout(900)  # the search takes minutes if the seed in TRIED_FIRST no longer shows the fault
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_fault_is_found(name: str) -> None:
+def test_cluster_simulation_finds_an_injected_fault(name: str) -> None:
     found = found_by(name)
     assert found is not None, f"{PLANTED[name].violation!r} is said of none of {MOST_SEEDS} seeds"
     assert not run(plan_of(found)).violations, f"seed {found} breaks without it too"
 
 
-def test_hot_prefixes_are_copied_whatever_goes_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hot_prefixes_are_replicated_between_nodes_under_random_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three nodes that compute prompts, and can use each other's blocks: few seeds draw that. Some pools are warm by then."""
     shape = layout(2)
     copies = 0

@@ -177,7 +177,7 @@ async def check_dispatch(seed, world):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_every_api_gives_one_engines_response_without_delay(seed):
+def test_concurrent_dispatch_gives_the_response_of_a_single_engine_on_every_api_without_delay(seed):
     vllm_world.simulate(partial(check_dispatch, seed), engine=Engine)
 
 

@@ -250,7 +250,7 @@ def test_namespaces_share_a_saturated_link_by_weight(traffic: TrafficClass) -> N
 
 @given(steps=st.integers(0, 60), most_bytes=st.sampled_from([1 << 20, MOST_BYTES]))
 @settings(max_examples=12)
-def test_a_hand_off_waits_for_one_frame_of_a_migration_at_most(steps: int, most_bytes: int) -> None:
+def test_handoff_waits_for_at_most_one_frame_of_block_migration_traffic(steps: int, most_bytes: int) -> None:
     """Frames land in the order in which they were sent, which is the worst that a carrier may do."""
     layout = replace(LAYOUT, layers=8, blocks=4)
     world = World(layout, Faults(delay=1.0, delay_seconds=0.05), credit=Credit(most_bytes))
@@ -273,7 +273,7 @@ def test_a_hand_off_waits_for_one_frame_of_a_migration_at_most(steps: int, most_
     assert world.pages(world.theirs, moved) == world.pages(world.pool, moved)
 
 
-def test_a_hand_off_overtakes_a_store_read_and_that_overtakes_a_migration() -> None:
+def test_handoffs_have_priority_over_store_reads_and_store_reads_over_migrations() -> None:
     world = World(replace(LAYOUT, layers=16, blocks=6), Faults(delay=1.0, delay_seconds=0.05))
     running = list[Handoff]()
     ended = list[TrafficClass]()

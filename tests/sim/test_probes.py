@@ -39,7 +39,7 @@ class _Mended(World):
 
 @pytest.mark.parametrize("verify", [Verify.OFF, Verify.SAMPLED])
 @pytest.mark.parametrize("path", [PathPolicy.SHM, PathPolicy.TCP])
-def test_path_that_corrupts_pages_is_not_ready_until_it_stops_doing_so(path: PathPolicy, verify: Verify) -> None:
+def test_transport_that_corrupts_probe_pages_is_not_ready_until_it_recovers(path: PathPolicy, verify: Verify) -> None:
     places = [Place(role.value, role, SHAPE, FINGERPRINTS[0], "here", path, verify) for role in (Role.PREFILL, Role.DECODE)]
     result = run(Plan(1, NONE, tuple(places), 3), _Mended)
     assert not result.violations

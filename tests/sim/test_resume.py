@@ -157,7 +157,7 @@ async def start_long_requests(world, number=8):
     return running
 
 
-def test_leaving_instance_hands_its_requests_off(simulate):
+def test_draining_instance_migrates_its_requests(simulate):
     async def scenario(world):
         old = world.engines["d0"]
         new = world.engines["d1"]
@@ -173,7 +173,7 @@ def test_leaving_instance_hands_its_requests_off(simulate):
 
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize(("seconds", "num_unfinished"), [(10, 3), (70, 1)])
-def test_each_unfinished_sample_moves_with_its_kv(simulate, stream, seconds, num_unfinished):
+def test_each_unfinished_sample_of_a_request_migrates_with_its_kv(simulate, stream, seconds, num_unfinished):
     async def scenario(world):
         running = asyncio.create_task(world.complete("r", 400, stream, n=3))
         await asyncio.sleep(seconds)
@@ -186,7 +186,7 @@ def test_each_unfinished_sample_moves_with_its_kv(simulate, stream, seconds, num
 
 
 @pytest.mark.parametrize("fault", [None, "dead"], ids=["move", "failover"])
-def test_tokens_without_events_are_not_generated_again(simulate, fault):
+def test_tokens_that_produced_no_stream_event_are_not_generated_again_after_a_resume(simulate, fault):
     async def scenario(world):
         running = asyncio.create_task(world.complete("r", 400, hidden=390))
         for _ in range(2):
@@ -203,7 +203,7 @@ def test_tokens_without_events_are_not_generated_again(simulate, fault):
 
 
 @pytest.mark.parametrize("obstacle", ["full", "dead", "refusing", "without plug-in"])
-def test_requests_finish_in_place_if_they_cannot_move(simulate, obstacle):
+def test_requests_finish_on_their_draining_instance_if_they_cannot_migrate(simulate, obstacle):
     async def scenario(world):
         old = world.engines["d0"]
         new = world.engines["d1"]
@@ -240,7 +240,7 @@ def test_request_moves_back_and_forth_in_repeated_rollouts(simulate, stream):
 
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize(("refusing_seconds", "max_leaving_seconds", "max_attempts"), [(3, 10, 3), (200, 120, 7)])
-def test_failed_move_is_repeated_with_backoff(simulate, stream, refusing_seconds, max_leaving_seconds, max_attempts):
+def test_failed_request_migration_is_retried_with_backoff(simulate, stream, refusing_seconds, max_leaving_seconds, max_attempts):
     async def scenario(world):
         running = asyncio.create_task(world.complete("r", 400, stream))
         await asyncio.sleep(5)
@@ -254,7 +254,7 @@ def test_failed_move_is_repeated_with_backoff(simulate, stream, refusing_seconds
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_request_with_an_expired_media_url_finishes_in_place(simulate, stream):
+def test_request_with_an_expired_media_url_finishes_on_its_original_instance(simulate, stream):
     async def scenario(world):
         messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "http://127.0.0.1/a.png"}}]}]
         running = asyncio.create_task(world.complete("r", 100, stream, messages=messages))
@@ -276,7 +276,7 @@ async def start_one_request(world, stream=True, tokens=400):
 
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("dies", [True, False])
-def test_target_that_stalls_costs_the_request_no_time(simulate, stream, dies):
+def test_stalled_migration_target_does_not_delay_the_request(simulate, stream, dies):
     async def scenario(world):
         started = world.clock.now()
         running, source, target = await start_one_request(world, stream)
@@ -293,7 +293,7 @@ def test_target_that_stalls_costs_the_request_no_time(simulate, stream, dies):
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_client_that_leaves_during_its_move_is_not_a_failure(simulate, stream):
+def test_client_disconnect_during_request_migration_is_not_counted_as_a_failure(simulate, stream):
     async def scenario(world):
         running, source, target = await start_one_request(world, stream)
         target.fault = "hung"
@@ -324,7 +324,7 @@ def test_stream_leaves_a_stalled_instance_only_if_another_takes_it(simulate, is_
     simulate(scenario)
 
 
-def test_stream_leaves_a_stalled_instance_once_its_target_has_restarted(simulate):
+def test_stream_leaves_a_stalled_instance_once_its_migration_target_has_restarted(simulate):
     async def scenario(world):
         for engine in world.engines.values():
             engine.features += ", proof"
@@ -343,7 +343,7 @@ def test_stream_leaves_a_stalled_instance_once_its_target_has_restarted(simulate
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_slow_move_goes_on_if_its_source_is_killed(simulate, stream):
+def test_slow_request_migration_continues_if_its_source_is_killed(simulate, stream):
     async def scenario(world):
         running, source, target = await start_one_request(world, stream)
         target.num_resume_steps = 80
@@ -356,7 +356,7 @@ def test_slow_move_goes_on_if_its_source_is_killed(simulate, stream):
 
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("fault", ["late", "cut"])
-def test_source_releases_the_kv_of_a_move_whose_response_is_lost(simulate, stream, fault):
+def test_source_releases_the_kv_of_a_migration_whose_response_is_lost(simulate, stream, fault):
     async def scenario(world):
         running, source, target = await start_one_request(world, stream)
         prefill = source._prefill
@@ -377,7 +377,7 @@ def test_source_releases_the_kv_of_a_move_whose_response_is_lost(simulate, strea
     simulate(scenario)
 
 
-def test_slow_moves_pause_a_stream_for_less_than_a_load_balancer_allows(simulate):
+def test_slow_migrations_pause_a_stream_for_less_than_a_load_balancers_idle_timeout(simulate):
     async def scenario(world):
         running, source, target = await start_one_request(world, tokens=800)
         [run] = world.cluster.stall_listeners
@@ -454,7 +454,7 @@ def test_request_that_does_not_stream_outlasts_the_idle_timeout_on_a_drained_ins
     simulate(scenario)
 
 
-def test_time_out_of_service_is_no_evidence_of_a_hang(simulate):
+def test_time_that_an_instance_spent_drained_does_not_count_toward_its_stall_timeout(simulate):
     async def scenario(world):
         monitor = world.backend.monitors["d0"]
         monitor.note_request()  # The engine rejects it without a step.

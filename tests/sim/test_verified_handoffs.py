@@ -179,7 +179,7 @@ def test_no_corrupted_prompt_completes_under_full_verification(
 
 @given(duplicate=st.sampled_from([0.02, 0.2, 1.0]), every=st.integers(0, 1), seed=st.integers(0, 2**32))
 @settings(max_examples=50)
-def test_duplicate_pages_fail_their_grant_or_change_nothing(duplicate: float, every: int, seed: int) -> None:
+def test_pages_delivered_twice_either_fail_the_handoff_or_leave_its_kv_correct(duplicate: float, every: int, seed: int) -> None:
     world = World(Faults(duplicate=duplicate, delay_seconds=0.1), seed)
     for _, grant, ours in sent_and_ended(world, every):
         assert (grant.grant in world.complete) != isinstance(world.failed.get(grant.grant), ProtocolError)

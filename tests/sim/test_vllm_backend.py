@@ -39,7 +39,9 @@ def test_a_hung_instance_is_ejected_within_30_seconds_and_readmitted(simulate, n
 
 
 @pytest.mark.parametrize(("kv_tokens", "overlaps"), [(1000, True), (8, False)])
-def test_decode_waits_for_running_prefills_only_and_only_if_it_has_room(simulate, kv_tokens, overlaps):
+def test_decode_request_is_dispatched_early_only_once_its_prefill_runs_and_only_if_decode_has_kv_space(
+    simulate, kv_tokens, overlaps
+):
     async def scenario(world):
         decode = world.engines["d0"]
         decode.kv_tokens = kv_tokens
@@ -53,7 +55,7 @@ def test_decode_waits_for_running_prefills_only_and_only_if_it_has_room(simulate
 
 
 @pytest.mark.parametrize("fault", ["dead", "hung"])
-def test_a_queue_moves_to_another_instance_when_its_prefill_fails(simulate, fault):
+def test_queued_requests_go_to_another_prefill_instance_when_theirs_fails(simulate, fault):
     async def scenario(world):
         for _ in range(8):
             await world.complete()
@@ -67,7 +69,7 @@ def test_a_queue_moves_to_another_instance_when_its_prefill_fails(simulate, faul
 
 
 @pytest.mark.parametrize("has_metrics", [True, False])
-def test_a_long_prefill_is_not_a_hang(simulate, has_metrics):
+def test_long_prefill_is_not_mistaken_for_a_hung_instance(simulate, has_metrics):
     async def scenario(world):
         world.engines["p0"].has_metrics = has_metrics
         for _ in range(8):
@@ -79,7 +81,7 @@ def test_a_long_prefill_is_not_a_hang(simulate, has_metrics):
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_default_timeouts_bound_silence_but_not_duration(simulate, stream):
+def test_default_timeouts_end_a_stalled_request_but_not_a_long_one_that_progresses(simulate, stream):
     async def scenario(world):
         await world.complete(tokens=1200, stream=stream)
         started = world.clock.now()

@@ -63,35 +63,35 @@ def require_invariants(scenario, seeds):
 
 
 @pytest.mark.parametrize("first", range(0, 64, 16))
-def test_invariants_hold_in_random_plans(first):
+def test_handoff_invariants_hold_in_random_fault_scenarios(first):
     require_invariants("random", range(first, first + 16))
 
 
 @pytest.mark.parametrize("first", range(0, 32, 16))
-def test_invariants_hold_in_random_plans_with_direct_paths(first):
+def test_handoff_invariants_hold_in_random_fault_scenarios_with_direct_device_transfers(first):
     require_invariants("direct", range(first, first + 16))
 
 
-def test_every_kind_of_broken_direct_path_falls_back():
+def test_every_kind_of_broken_direct_path_falls_back_to_host_staging():
     require_invariants("direct_path_is_broken", range(32))
 
 
 @pytest.mark.parametrize("scenario", sorted(SCENARIOS.keys() - {"random", "direct", "direct_path_is_broken"}))
-def test_invariants_hold_in_rare_races(scenario):
+def test_handoff_invariants_hold_in_rare_races(scenario):
     require_invariants(scenario, {*range(6), *(seed for name, seed in FINDERS.values() if name == scenario)})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", [0, *(pytest.param(shard, marks=pytest.mark.extended) for shard in range(1, 16))])
 @pytest.mark.parametrize("scenario", ["random", "direct"])
-def test_invariants_hold_in_many_plans(scenario, shard, run_seed):
+def test_handoff_invariants_hold_in_a_long_run_of_random_scenarios(scenario, shard, run_seed):
     require_invariants(scenario, range(1000 + 400 * run_seed, 1400 + 400 * run_seed)[shard::16])
 
 
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
-def test_planted_bug_is_found(name):
+def test_handoff_simulation_finds_an_injected_bug(name):
     scenario, first = FINDERS.get(name, ("random", 0))
     with plant(name):
         runs = (World(SCENARIOS[scenario](seed)).run() for seed in chain([first], range(MAX_SEEDS)))
@@ -99,7 +99,7 @@ def test_planted_bug_is_found(name):
 
 
 @pytest.mark.parametrize("scenario", ["random", "direct"])
-def test_a_seed_replays_exactly(scenario):
+def test_handoff_simulation_replays_a_seed_exactly(scenario):
     first, second = (World(SCENARIOS[scenario](7), is_traced=True).run() for _ in range(2))
     assert [line.split()[:2] for line in first.trace] == [line.split()[:2] for line in second.trace]
     assert first.outcomes == second.outcomes
@@ -114,14 +114,14 @@ def make_direct_plan(path, arrival_seconds, **prefill):
 
 
 @pytest.mark.parametrize(("rdma", "nixl"), [(Health.BREAKS, Health.ABSENT), (Health.ABSENT, Health.BREAKS)])
-def test_direct_path_that_passes_its_test_but_fails_for_one_sources_kv_is_suspended(rdma, nixl):
+def test_direct_transport_that_passes_its_self_test_but_fails_on_one_ranks_kv_is_suspended(rdma, nixl):
     world = World(make_direct_plan(DevicePath.AUTO, 4.0, tp_size=2, rdma=rdma, nixl=nixl, bad_rank=0)).run()
     assert not world.violations
     assert sum(world.outcomes.values()) >= 10
 
 
 @pytest.mark.parametrize(("load_seconds", "max_failures"), [(10.0, 0), (1.0, 4)])
-def test_a_path_that_hangs_is_suspended_although_loads_time_out_first(load_seconds, max_failures):
+def test_direct_transport_that_hangs_is_suspended_although_its_kv_loads_time_out_first(load_seconds, max_failures):
     plan = make_direct_plan(DevicePath.AUTO, 6.0, rdma=Health.HANGS)
     world = World(replace(plan, uses_client=True))
     world.load_seconds = load_seconds
@@ -141,7 +141,7 @@ class FlakyPortWorld(World):
         return super()._connect_peer(located)
 
 
-def test_a_required_path_resumes_soon_after_a_channel_could_not_be_opened():
+def test_required_nixl_transport_recovers_soon_after_a_connection_to_the_peer_fails():
     world = FlakyPortWorld(replace(make_direct_plan(DevicePath.NIXL, 1.0), network=Faults(delay=0.01))).run()
     assert not any(world.outcomes.values())
     assert not world.violations  # A plan with faults ends with hand-offs that must succeed.

@@ -35,7 +35,7 @@ def test_faulty_ports_are_named_quickly_and_healthy_ones_never():
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_is_found(bug, monkeypatch):
+def test_link_simulation_finds_an_injected_bug(bug, monkeypatch):
     name, replacement = PLANTED[bug]
     monkeypatch.setattr(f"kvferry.{name}", replacement)
     assert find_problem(SEEDS)

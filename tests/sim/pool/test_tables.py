@@ -29,7 +29,7 @@ def test_native_and_python_tables_behave_alike(eviction, seeds, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_reader_in_batches_catches_up_with_a_changing_pool(seed, monkeypatch):
+def test_reader_of_the_pools_change_journal_catches_up_in_batches_while_the_pool_changes(seed, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 32)
     monkeypatch.setattr(native_pool, "IS_AVAILABLE", seed > 0)
     operations = Operations(seed, Eviction.LRU)

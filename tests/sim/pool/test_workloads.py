@@ -31,11 +31,11 @@ def test_default_policy_holds_up_against_lru_on_random_workloads(seed):
     assert_near_lru(draw_workload(seed))
 
 
-def test_clients_that_never_store_a_miss_again_lose_little_when_traffic_changes():
+def test_hit_ratio_stays_near_lru_when_traffic_changes_and_clients_do_not_store_their_misses():
     assert_near_lru(Workload(48, ("once", "loop"), reach=1, num_chunks=2, chunk_blocks=2, stores_misses=False, gap_seconds=0.05))
 
 
-def test_lru_takes_over_from_a_model_that_is_always_wrong(monkeypatch):
+def test_eviction_falls_back_to_lru_if_its_reuse_predictions_are_always_wrong(monkeypatch):
     compute_values = hazards._compute_values
     monkeypatch.setattr(hazards, "_compute_values", lambda chances: 1 / compute_values(chances))
     workload = Workload(phases=("recent",), value_fraction=0, reach=1, gap_seconds=1, num_requests=600)

@@ -20,17 +20,17 @@ def simulate(*arguments):
     return done.stdout
 
 
-def test_rdma_returns_and_nothing_leaks():
+def test_rdma_recovers_from_simulated_host_changes_and_leaks_nothing():
     counts = json.loads(simulate("--first=0", "--seeds=50").splitlines()[-1])
     assert counts["rdma"] > counts["tcp"] > 0
     assert counts["failed or aborted"] > 0
 
 
-def test_dead_rail_that_no_transfer_takes_is_replaced():
+def test_dead_rail_is_replaced_even_if_no_transfer_uses_it():
     assert "0 of 1 seeds" in simulate("--first=204970", "--seeds=1")
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(900)
-def test_planted_bugs_are_found():
+def test_rail_simulation_finds_the_injected_bugs():
     assert "a late write landed" in simulate("--first=0", "--seeds=1000", "--plant=each")

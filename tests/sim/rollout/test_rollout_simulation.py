@@ -19,7 +19,7 @@ def simulate(*arguments):
 
 
 @pytest.mark.parametrize("first", [0, 100])
-def test_invariants_hold_in_random_plans(first):
+def test_rollout_invariants_hold_in_random_scenarios(first):
     done = simulate(f"--first={first}", "--seeds=100")
     assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
     min_counts = dict.fromkeys(("moved", "stayed", "resumed", "router stops", "directory losses", "runs with mirrored load"), 10)
@@ -37,18 +37,18 @@ def test_invariants_hold_in_random_plans(first):
         pytest.param(7633, id="an instance exits while its last event waits for the prefill's usage"),
     ],
 )
-def test_invariants_hold_in_rare_plans(seed):
+def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
     done = simulate(f"--first={seed}", "--seeds=1")
     assert done.returncode == 0, done.stdout
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
-def test_planted_bug_is_found(name):
+def test_rollout_simulation_finds_an_injected_bug(name):
     assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
 
 
-def test_a_seed_replays_exactly():
+def test_rollout_simulation_replays_a_seed_exactly():
     trace = simulate("--seed=4").stdout
     assert "gets resume" in trace
     assert simulate("--seed=4").stdout == trace

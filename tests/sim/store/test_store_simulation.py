@@ -35,7 +35,7 @@ def simulate(*arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [0, pytest.param(50, marks=pytest.mark.extended)])
-def test_invariants_hold_in_random_plans(first):
+def test_store_invariants_hold_in_random_scenarios(first):
     done = simulate(f"--first={first}", "--seeds=50")
     assert done.returncode == 0, f"replay a seed with `make sim-store SEED=n`:\n{done.stdout}{done.stderr}"
     assert done.stdout.startswith("0 of the seeds")
@@ -50,7 +50,7 @@ def test_windows_and_states_hit_from_the_bucket_alone():
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
-def test_planted_bug_is_found(name):
+def test_store_simulation_finds_an_injected_bug(name):
     assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
 
 
