@@ -11,7 +11,7 @@ from tests.workers.conftest import connect, random_kv, start_sidecar  # noqa: F4
 
 
 @pytest.mark.parametrize("has_own_events", [False, True])
-def test_handoff_between_gpu_caches(connect, in_vllm, has_own_events):
+def test_kv_is_handed_off_between_gpu_caches(connect, in_vllm, has_own_events):
     sent, before = (torch.from_numpy(random_kv(6, 4, seed=seed)) for seed in (1, 2))
     # one storage, and one per K and V
     source = sent.to(GPU)
@@ -34,7 +34,7 @@ def test_handoff_between_gpu_caches(connect, in_vllm, has_own_events):
     assert count("pageable copy") == count("kernel") == 0
 
 
-def test_aborted_handoff_frees_the_callers_event(connect):
+def test_aborted_handoff_frees_the_callers_cuda_event(connect):
     outgoing = connect().register(torch.from_numpy(random_kv(2, 4)).to(GPU)).send("request", 1)
     outgoing.write([0], after=torch.accelerator.current_stream().record_event())
     outgoing.abort()

@@ -48,7 +48,7 @@ def layers(request, vllm_ops):
 
 
 @pytest.mark.parametrize("to_host", [True, False])
-def test_vllm_operator_copies_exactly_the_named_pages(in_vllm, layers, to_host):
+def test_vllms_copy_operator_copies_exactly_the_requested_pages(in_vllm, layers, to_host):
     host = draw(1, 6)
     expected_host = draw(1, 6)
     expected_cache = draw(0, NUM_BLOCKS)

@@ -41,7 +41,7 @@ def test_flush_is_called_only_where_the_gpu_does_not_order_writes(ordering, num_
     assert count("cuFlushGPUDirectRDMAWrites") == num_flushes
 
 
-def test_gpu_that_can_neither_order_nor_flush_is_not_exported(tmp_path):
+def test_gpu_memory_is_not_exported_for_rdma_if_nic_writes_can_be_neither_ordered_nor_flushed(tmp_path):
     describe_gpu(UNORDERED, STREAM_FLUSH)
     with pytest.raises(RuntimeError, match="neither orders"):
         dmabufs.Export(open_device(torch.empty(1, device=GPU)), None, tmp_path, 1)
@@ -62,7 +62,7 @@ class RecordingLoan:
 
 
 @pytest.mark.parametrize(("kind", "num_allocations"), [("whole", 2), ("per layer", 4), ("virtual", 4)])
-def test_export_has_every_piece_of_the_cache(monkeypatch, tmp_path, vllm_ops, kind, num_allocations):
+def test_dma_buf_export_covers_every_allocation_of_the_kv_cache(monkeypatch, tmp_path, vllm_ops, kind, num_allocations):
     describe_gpu(OWNER, 0)
     monkeypatch.setattr(dmabufs, "Loan", RecordingLoan)
     if kind == "virtual":  # vLLM's extensible cache, with unmapped address space after each layer
@@ -93,7 +93,7 @@ def test_export_has_every_piece_of_the_cache(monkeypatch, tmp_path, vllm_ops, ki
 
 
 @pytest.mark.parametrize("handle_types", [None, 0, POSIX_FD, FABRIC, POSIX_FD | FABRIC])
-def test_pattern_lies_in_the_same_kind_of_memory_as_the_cache(handle_types):
+def test_self_test_buffer_uses_the_same_kind_of_gpu_allocation_as_the_kv_cache(handle_types):
     def read_handle_types(tensor):
         from cuda.bindings import driver
 

@@ -61,7 +61,7 @@ def test_memory_above_the_drivers_limit_is_pinned(in_vllm, open_copier, cache, h
 
 
 @pytest.mark.parametrize("has_vllm", [True, False])
-def test_driver_refuses_a_copy_that_is_not_split(request, open_copier, cache, host, has_vllm):
+def test_cuda_driver_refuses_a_copy_that_spans_separately_pinned_chunks(request, open_copier, cache, host, has_vllm):
     if has_vllm:
         request.getfixturevalue("in_vllm")
     copy = PageCopy([cache], range(NUM_BLOCKS), [host.reshape(NUM_BLOCKS, -1)], range(NUM_BLOCKS))
@@ -73,7 +73,7 @@ def test_driver_refuses_a_copy_that_is_not_split(request, open_copier, cache, ho
 
 
 @pytest.mark.parametrize("num_pinned", [0, 1, 4])
-def test_copies_are_right_after_pinning_fails(in_vllm, open_copier, cache, host, num_pinned, caplog):
+def test_gpu_copies_are_correct_after_pinning_host_memory_fails(in_vllm, open_copier, cache, host, num_pinned, caplog):
     limit_registrations(CHUNK_BYTES, num_pinned)
     with open_copier() as copier:
         assert not copier.pin(host)
@@ -84,7 +84,7 @@ def test_copies_are_right_after_pinning_fails(in_vllm, open_copier, cache, host,
     assert f"{host.nbytes - max(0, num_pinned * CHUNK_BYTES - 4096)} bytes cannot be pinned" in caplog.text
 
 
-def test_copies_are_right_after_each_chunk(in_vllm, open_copier, cache, host, monkeypatch):
+def test_gpu_copies_are_correct_while_host_memory_is_pinned_chunk_by_chunk(in_vllm, open_copier, cache, host, monkeypatch):
     arrived = threading.Semaphore(0)
     may_go_on = threading.Semaphore(0)
     monkeypatch.setattr("kvferry.workers.device.pinning.prefault", lambda _: (arrived.release(), may_go_on.acquire(timeout=60)))
@@ -100,7 +100,7 @@ def test_copies_are_right_after_each_chunk(in_vllm, open_copier, cache, host, mo
         check_round_trip(copier, cache, host)
 
 
-def test_strided_rows_move_in_two_dimensional_copies_within_chunks(in_vllm, open_copier, host):
+def test_strided_rows_use_2d_copies_that_stay_within_pinned_chunks(in_vllm, open_copier, host):
     rows = host.reshape(-1, 3000)[:, 1000:2000]  # the pages of one of three ranks
     cache = torch.empty(rows.shape, dtype=torch.uint8, device=GPU)
     host[:] = expected = np.random.default_rng(0).integers(0, 256, host.shape, np.uint8)

@@ -41,7 +41,7 @@ def test_chart_installs_and_its_pods_are_admitted(apiserver, values, pod_securit
 
 
 @pytest.mark.parametrize("is_on", [False, True])
-def test_one_value_turns_fastokens_on_for_either_engine(is_on):
+def test_one_chart_value_enables_the_fastokens_tokenizer_for_vllm_and_sglang(is_on):
     model = {"name": "m", "fastokens": True} if is_on else {"name": "m"}
     switches = {
         "vllm": ("env", {"name": "VLLM_USE_FASTOKENS", "value": "1"}),
@@ -92,7 +92,7 @@ def test_upgrade_keeps_keys_and_pods_and_renews_certificates(apiserver):
         ({"tls": {"source": "certManager"}}, "needs tls.issuerRef"),
     ],
 )
-def test_invalid_values_are_named(values, message):
+def test_invalid_chart_values_are_named_in_the_error(values, message):
     with pytest.raises(HelmError, match=message):
         render(values)
 
@@ -117,7 +117,7 @@ def test_chart_is_clean_and_has_the_package_version():
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
 
 
-def test_pool_values_override_shared_ones_and_reach_the_commands():
+def test_prefill_and_decode_values_override_shared_ones_and_reach_the_container_commands():
     objects = render(ALL_VALUES)
     specs = {name: objects["Deployment", f"kvferry-{name}"]["spec"] for name in ("router", "prefill", "decode")}
     assert [spec.get("replicas") for spec in specs.values()] == [None, 1, 0]

@@ -36,7 +36,7 @@ def released_chart(tmp_path_factory, request):
         ("everything", ("--server-side=false",)),
     ],
 )
-def test_released_chart_upgrades_in_place(apiserver, released_chart, case, flags):
+def test_chart_of_an_earlier_release_upgrades_in_place(apiserver, released_chart, case, flags):
     everything = yaml.safe_load((released_chart.parents[1] / "tests/system/deploy/all-values.yaml").read_text())
     values = {"defaults": {}, "sglang": {"engine": {"kind": "sglang"}}, "everything": everything}[case]
     namespace = apiserver.create_namespace("privileged")
@@ -53,7 +53,7 @@ def test_released_chart_upgrades_in_place(apiserver, released_chart, case, flags
     assert apiserver.create_pods(namespace) == dict.fromkeys(before, "Deployment")
 
 
-def test_release_opts_into_other_workloads_and_keeps_its_claims_across_upgrades(apiserver, released_chart):
+def test_helm_release_can_switch_workload_kinds_and_keeps_its_volume_claims_across_upgrades(apiserver, released_chart):
     namespace = apiserver.create_namespace("restricted")
     apiserver.install(namespace, {}, chart=released_chart)
     values = {
@@ -149,7 +149,7 @@ def test_routes_reach_the_router_over_https_and_pods_use_the_service_account(api
 
 
 @pytest.mark.parametrize(("mode", "memory", "num_warnings"), [("ReadWriteOnce", "1Gi", 4), ("ReadWriteMany", "3Gi", 0)])
-def test_install_warns_of_an_unshareable_cache_and_a_small_request(apiserver, mode, memory, num_warnings):
+def test_install_warns_of_an_unshareable_cache_volume_and_a_small_sidecar_memory_request(apiserver, mode, memory, num_warnings):
     namespace = apiserver.create_namespace("restricted")
     claim = {"metadata": {"name": "cache"}, "spec": {"accessModes": [mode], "resources": {"requests": {"storage": "1Gi"}}}}
     apiserver.create(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", claim)

@@ -36,7 +36,7 @@ def get_resources(objects, container, role="prefill"):
         ({"kind": "sglang", "tensorParallelSize": 8, "pipelineParallelSize": 2, "nodes": 4}, 4, 5557),
     ],
 )
-def test_each_rank_gets_a_gpu_and_each_publisher_a_port(engine, num_gpus, last_port):
+def test_each_rank_gets_a_gpu_and_each_kv_event_publisher_a_port(engine, num_gpus, last_port):
     objects = render({"engine": engine})
     assert get_resources(objects, "engine")["limits"] == {GPU: num_gpus}
     ports = objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"][0]["ports"]
@@ -63,7 +63,7 @@ def test_gpu_limit_is_kept_with_a_warning_if_ranks_lack_a_gpu(engine, limit, war
     assert notes.count(f"gives it {limit} of {GPU}") == 2 * warns
 
 
-def test_routers_find_the_publishers_of_worker_pods():
+def test_routers_find_the_kv_event_publishers_of_worker_pods():
     def resolve(pod_ip, **pod):
         [flag] = (each for each in get_container(objects, "decode", "engine", **pod)["args"] if "kv-events-config" in each)
         events = json.loads(flag.partition("=")[2].replace("$(POD_IP)", pod_ip))
@@ -90,7 +90,7 @@ def test_routers_find_the_publishers_of_worker_pods():
         ({}, {"resources": {"requests": {"memory": "1Gi"}}}, "1Gi", "1Gi"),
     ],
 )
-def test_sidecar_requests_its_arenas(engine, sidecar, prefill, decode):
+def test_sidecar_memory_request_covers_its_kv_pools(engine, sidecar, prefill, decode):
     objects = render({"engine": engine, "sidecar": sidecar})
     assert [get_resources(objects, "sidecar", role)["requests"]["memory"] for role in ("prefill", "decode")] == [prefill, decode]
 
@@ -106,7 +106,7 @@ def test_huge_pages_replace_memory_and_the_disk_tier_is_sized():
     assert {"name": "disk", "emptyDir": {"sizeLimit": "851Gi"}} in pod["spec"]["volumes"]
 
 
-def test_data_parallel_engines_may_share_the_store_of_one_unless_they_have_experts():
+def test_chart_accepts_huge_pages_for_one_shared_dp_store_unless_expert_parallelism_is_on():
     values = {"engine": {"dataParallelSize": 4}, "sidecar": {"storeBytes": "8Gi", "hugePages": "16Gi"}}
     assert get_resources(render(values), "sidecar")["limits"] == {"hugepages-2Mi": "16Gi"}
     values["engine"]["args"] = ["--enable-expert-parallel"]
@@ -114,7 +114,7 @@ def test_data_parallel_engines_may_share_the_store_of_one_unless_they_have_exper
         render(values)
 
 
-def test_engine_requests_yield_to_its_limits():
+def test_engine_gets_no_default_memory_request_if_its_memory_limit_is_set():
     objects = render({"engine": {"tensorParallelSize": 8}, "decode": {"engine": {"resources": {"limits": {"memory": "20Gi"}}}}})
     assert get_resources(objects, "engine")["requests"] == {"cpu": 9, "memory": "36Gi"}
     assert get_resources(objects, "engine", "decode")["requests"] == {"cpu": 9}
@@ -256,13 +256,13 @@ def test_network_policy_admits_a_custom_port_for_kv_events(args):
     assert {"port": 6000, "endPort": 6001} in objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"][0]["ports"]
 
 
-def test_routers_outlast_long_streams_by_default():
+def test_default_router_grace_period_lets_long_streams_finish():
     objects = render({})
     assert parse(RouterConfig, get_container(objects, "router", "router")["args"], prog="router").stop_seconds == 1800
     assert [get_pod(objects, each)["terminationGracePeriodSeconds"] for each in ("router", "decode")] == [1830, 1808 + 150]
 
 
-def test_own_variables_mounts_and_volumes_replace_those_of_the_chart(apiserver):
+def test_user_supplied_variables_mounts_and_volumes_replace_those_of_the_chart(apiserver):
     own = {
         "env": [{"name": "HOME", "value": "/own"}, {"name": "KVFERRY_LOG_FORMAT", "value": "text"}],
         "volumeMounts": [{"name": "own", "mountPath": "/tmp"}, {"name": "own", "mountPath": "/dev/shm"}],
@@ -276,7 +276,7 @@ def test_own_variables_mounts_and_volumes_replace_those_of_the_chart(apiserver):
         assert get_pod(objects, component)["volumes"][-2:] == pod["volumes"]
 
 
-def test_routers_and_the_test_pod_follow_the_other_values():
+def test_router_and_helm_test_pods_inherit_pull_secrets_spread_constraints_and_startup_time():
     spec = {"topologySpreadConstraints": [{"topologyKey": "zone"}], "imagePullSecrets": [{"name": "own"}]}
     objects = render({"router": {"pod": {"spec": spec}}, "decode": {"engine": {"startupSeconds": 7200}}})
     constraints = get_pod(objects, "router")["topologySpreadConstraints"]
@@ -305,7 +305,7 @@ def test_network_policies_admit_custom_ports_and_pods_on_the_host_network():
     assert [{"ipBlock": {"cidr": "10.0.0.0/16"}} in rule["from"] for rule in (routers, peers, members)] == [False, True, True]
 
 
-def test_given_drain_seconds_also_limit_the_wait_for_a_replacement():
+def test_drain_seconds_value_also_limits_the_prestop_wait_for_a_replacement_pod():
     objects = render({"drainSeconds": 100, "fullnameOverride": "x" * 53})
     pod = objects["Deployment", "x" * 53 + "-prefill"]["spec"]["template"]["spec"]
     prefix, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][3:5]

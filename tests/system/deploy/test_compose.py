@@ -9,5 +9,5 @@ pytestmark = pytest.mark.timeout(1500)
 
 
 @pytest.mark.parametrize("file", ["compose.yaml", pytest.param("compose.vllm.yaml", marks=needs_vllm)])
-def test_services_serve_a_request(runtime, model, file):
+def test_docker_compose_services_serve_a_request(runtime, model, file):
     check_project(runtime, model, file)

@@ -5,7 +5,7 @@ import contextlib
 import httpx
 
 
-def test_pods_on_one_node_with_equal_socket_paths_use_tcp_and_explain_a_wrong_user(runtime, model):
+def test_pods_with_separate_socket_volumes_use_tcp_and_an_engine_with_the_wrong_uid_is_told_why(runtime, model):
     def start(name, address, volume, command, uid=10001):
         mounts = {"/run/kvferry": (volume, False), "/tiny": (model, True)}
         user = {"uid": uid, "gid": uid, "capabilities": [] if uid else ["DAC_OVERRIDE"]}

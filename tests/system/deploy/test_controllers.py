@@ -103,7 +103,7 @@ def test_upgrade_and_rollback_lose_no_request(cluster, released_chart):
 
 
 @pytest.mark.extended
-def test_scaling_a_drain_and_the_loss_of_redis_lose_no_request(cluster):
+def test_no_request_is_lost_to_scaling_to_a_drain_or_to_the_loss_of_redis(cluster):
     cluster.install(VALUES)
     with send_traffic(cluster) as traffic:
         cluster.install(VALUES | scale(router=3, prefill=2, decode=3))

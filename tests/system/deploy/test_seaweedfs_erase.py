@@ -36,7 +36,7 @@ class Process:
         self.process.wait()
 
 
-def test_an_erase_leaves_no_byte_of_one_tenant_and_every_hit_of_another(tmp_path):
+def test_erasing_a_tenant_removes_all_its_bytes_and_keeps_another_tenants_cache_hits(tmp_path):
     with seaweedfs.running(may_list=True) as vacuum, contextlib.ExitStack() as stack:
         os.environ["KVFERRY_ADMIN_KEY"] = "test-admin-key-0123456789"  # The server's context restores the environment.
         redis = RedisServer(tmp_path)

@@ -47,7 +47,7 @@ def test_a_seed_makes_sampling_reproducible(shared_cluster: ClusterProcess) -> N
     assert len({tuple(draw(seed)) for seed in range(4)}) == 4
 
 
-def test_log_probabilities_are_the_models(shared_cluster: ClusterProcess) -> None:
+def test_returned_logprobs_match_those_of_the_model(shared_cluster: ClusterProcess) -> None:
     answer = shared_cluster.complete(
         prompt=PROMPT, max_tokens=12, temperature=0, ignore_eos=True, logprobs=3, return_token_ids=True
     ).json()

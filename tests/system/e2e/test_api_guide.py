@@ -23,7 +23,7 @@ PROMPT = "The guide to the admin API looks for this prompt in the cache."  # 62 
         ("import", "6 blocks pinned on prefill-0, decode-0"),
     ],
 )
-def test_example_runs(shared_cluster, start, expected):
+def test_api_guide_example_runs(shared_cluster, start, expected):
     [(language, code)] = re.findall(rf"```(\w+)\n({start} .*?)```", GUIDE, re.DOTALL)
     if language == "sh" and not shutil.which(start):
         pytest.skip(f"{start} is not installed")

@@ -42,7 +42,9 @@ def fates(explained: list[dict[str, Any]], node: str) -> list[tuple[int, int, st
     return [(part["first"], part["blocks"], part["outcome"]) for part in lookup["parts"]]
 
 
-def test_miss_names_the_first_namespace_that_had_the_prompt(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
+def test_miss_explanation_names_the_other_namespace_that_first_stored_the_prompt(
+    shared_cluster: ClusterProcess, blocks: Blocks
+) -> None:
     prompt = "Nobody else asks for this: " + PROMPT[27:]
     first = ask(shared_cluster, "red", prompt)
     for number in range(3):  # ages are told by several calls, so what is compared must not be too close
@@ -64,7 +66,7 @@ def test_miss_names_the_first_namespace_that_had_the_prompt(shared_cluster: Clus
     assert "no node has a record of request 'cmpl-0'" in blocks("explain", "cmpl-0")
 
 
-def test_hits_and_misses_are_counted_by_namespace_and_no_tenant_reads_its_name(
+def test_hits_and_misses_are_counted_by_namespace_without_revealing_its_name_to_tenants(
     shared_cluster: ClusterProcess, blocks: Blocks
 ) -> None:
     for _ in range(2):

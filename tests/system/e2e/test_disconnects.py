@@ -19,7 +19,9 @@ PATIENCE = 30.0
 
 @pytest.mark.parametrize("stream", [True, False], ids=["stream", "whole"])
 @pytest.mark.parametrize("when", ["prefill", "decode"])
-def test_both_sides_are_free_within_a_second(shared_cluster: ClusterProcess, when: str, stream: bool) -> None:
+def test_prefill_and_decode_free_their_blocks_within_a_second_of_a_client_disconnect(
+    shared_cluster: ClusterProcess, when: str, stream: bool
+) -> None:
     """Others on the machine can make it longer but not shorter: the quickest try counts."""
     cluster = shared_cluster
     prompt = [5, 11, 2] * (4000 if when == "prefill" else 20)

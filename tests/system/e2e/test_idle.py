@@ -16,7 +16,7 @@ _WINDOW_SECONDS = 10.0
 _WINDOWS = 6
 
 
-def test_a_daemon_with_a_worker_uses_at_most_half_a_percent_of_a_core(shared_cluster: ClusterProcess) -> None:
+def test_idle_sidecar_with_a_worker_uses_at_most_half_a_percent_of_a_core(shared_cluster: ClusterProcess) -> None:
     """Its CPU time, which others on the machine can make longer but not shorter: the calmest window counts."""
     clocks = {name: cpu_clock(shared_cluster.pid(f"{name}-daemon")) for name in ("prefill-0", "decode-0")}
     least = dict.fromkeys(clocks, 1.0)

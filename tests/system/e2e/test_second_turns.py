@@ -30,7 +30,7 @@ Prompt = tuple[list[int], int]
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
-def test_another_prefill_worker_reads_the_first_turn(path: str, tmp_path: Path) -> None:
+def test_second_turn_on_another_prefill_worker_reuses_the_kv_of_the_first_turn(path: str, tmp_path: Path) -> None:
     """Chats run until one second turn has moved to the other prefill worker and one has stayed on the same worker."""
     model_dir = tiny_llama(tmp_path / "model", seed=7)
     rng = random.Random(7)

@@ -31,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcess
 
 
 @pytest.mark.parametrize("victim", ["prefill-0-worker", "prefill-0-daemon"])
-def test_a_prompt_is_not_computed_again_after_a_kill(cluster: ClusterProcess, victim: str) -> None:
+def test_stored_prompt_is_not_recomputed_after_a_process_is_killed(cluster: ClusterProcess, victim: str) -> None:
     before = _on_disk(cluster)
     first = _ask(cluster, victim)
     assert _cached(first) == 0

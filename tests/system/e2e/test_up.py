@@ -149,7 +149,7 @@ def test_interrupted_demo_does_not_report_success(tmp_path: Path) -> None:
         assert demo.wait(60) == 130
 
 
-def test_a_killed_supervisor_takes_its_processes_along(tmp_path: Path) -> None:
+def test_killing_the_supervisor_ends_its_child_processes(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
     with started(model, tmp_path / "run", "--pool-bytes=64MiB", mock=True) as cluster:
         processes = children(cluster.process.pid)

@@ -24,7 +24,7 @@ def run_bench(network, name, megabits, *flags):
     return next(json.loads(line) for line in hosts[0].log.read_text().splitlines() if line.startswith("{"))
 
 
-def test_capped_rank_is_named(network):
+def test_bandwidth_limited_rank_is_reported_as_slow(network):
     results = run_bench(network, "capped", [100, 100, 20, 100], "--sizes=1K", "--iters=1", "--hidden-size=8", "--probe-bytes=1M")
     slowest = results["rank_rates"][0]
     print(slowest)
@@ -33,7 +33,7 @@ def test_capped_rank_is_named(network):
     assert slowest["gbps"] == pytest.approx(20e-3 / 8, rel=0.25)
 
 
-def test_healthy_ranks_are_not_named(network):
+def test_healthy_ranks_are_not_reported_as_slow(network):
     flags = "--sizes=1K,2M", "--iters=3", "--warmup-iterations=1", "--probe-bytes=1M", "--dtype=bf16"
     results = run_bench(network, "healthy", [100] * 4, *flags)
     print(results["rank_rates"][0], [series["rows"][-1]["busbw"] for series in results["series"]])
@@ -46,7 +46,7 @@ def test_healthy_ranks_are_not_named(network):
             assert 0.3 < row["busbw"] / (100e-3 / 8) < 1.05  # Bus bandwidth is comparable to the link rate.
 
 
-def test_rate_cap_bounds_interference(network):
+def test_kv_rate_cap_reduces_the_slowdown_of_a_concurrent_all_reduce(network):
     kv = "--with-kv-traffic", "--kv-rates=off,100Mbit,20Mbit", "--kv-bytes=2M", "--kv-path=tcp"
     results = run_bench(network, "shared", [200] * 2, "--collectives=all-reduce", "--sizes=4M", "--probe-bytes=0", *kv)
     loads = [(series["kv"]["gbps"] * 8e3, series["rows"][0]["slowdown"]) for series in results["series"][1:]]

@@ -44,7 +44,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("cause", FAULTS)
-async def test_fault_is_diagnosed(network, request, cause):
+async def test_injected_tcp_fault_is_diagnosed_with_the_right_cause(network, request, cause):
     host = network.add_host(f"sink-{cause}")
 
     def run_on_host(script):

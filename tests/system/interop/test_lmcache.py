@@ -88,7 +88,7 @@ def test_new_server_loads_what_a_closed_one_stored(sidecar, start_cache):
     assert second.load(list_keys(1, 2, 3, salt="tenant")) == 0
 
 
-def test_delete_reaches_another_server_of_the_sidecar(start_cache):
+def test_delete_is_visible_to_another_lmcache_server_on_the_same_sidecar(start_cache):
     first = start_cache()
     second = start_cache()
     first.store(list_keys(1, 2, 3))

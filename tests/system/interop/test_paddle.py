@@ -59,7 +59,7 @@ def test_strided_view_is_written_in_place(connect):
     assert np.array_equal(memory.numpy().swapaxes(2, 3)[:, :, 2:], kv)
 
 
-def test_value_round_trip(connect):
+def test_paddle_tensor_round_trips_as_a_stored_value(connect):
     client = connect(None)
     tensor = paddle.randn([3, 5]).astype("bfloat16")
     out = paddle.zeros([3, 5], "bfloat16")
@@ -88,7 +88,7 @@ def test_weights_update_a_model_in_place(connect):
             assert np.array_equal(weights.view(name, "torch").float().numpy(), theirs.astype("float32").numpy())
 
 
-def test_lazy_parameter_is_refused(connect):
+def test_lazily_initialized_paddle_parameter_is_refused(connect):
     with paddle.LazyGuard():
         model = paddle.nn.Linear(2, 2)
     with pytest.raises(errors.InvalidRequestError, match="weight"):

@@ -127,7 +127,7 @@ def connect(trainers, workers, hosts=()):
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("_ray_cluster")
-def test_the_manager_updates_rollout_workers_on_ray(tmp_path):
+def test_verl_checkpoint_manager_updates_rollout_workers_on_ray(tmp_path):
     group = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GLOO_SOCKET_IFNAME": "lo"}
     workers = [
         ray.remote(CheckpointEngineWorker)
@@ -147,7 +147,7 @@ def test_the_manager_updates_rollout_workers_on_ray(tmp_path):
             assert json.loads((tmp_path / f"{rank}-{step}").read_text()) == describe(make_weights(step))
 
 
-async def test_workers_relay_buckets_and_all_trainer_ranks_gather_every_tensor(create):
+async def test_workers_relay_weight_buckets_and_all_trainer_ranks_gather_every_tensor(create):
     trainers = [create(is_master=True), create()]
     workers = [create() for _ in range(3)]
     connect(trainers, workers, hosts="aab")
@@ -201,7 +201,7 @@ async def test_bad_options_are_refused(create, options):
         create(**options)
 
 
-def test_a_bucket_enters_each_host_once_and_leaves_it_at_most_twice():
+def test_weight_bucket_enters_each_host_once_and_leaves_it_at_most_twice():
     hosts = ["trainer", *(f"host{number % 9}" for number in range(72)), "trainer"]
     edges = list(enumerate(plan_parents(hosts), 1))
     assert all(parent < rank for rank, parent in edges)

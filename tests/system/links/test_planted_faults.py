@@ -155,7 +155,7 @@ async def _check_rail_steering(fleet, rng):
         assert await wait_until(uses_second)
 
 
-async def test_planted_faults_are_found_and_avoided(fleet, run_seed):
+async def test_routers_detect_injected_link_faults_and_route_around_them(fleet, run_seed):
     rng = Random(run_seed)
     arrivals = Random(f"arrivals {run_seed}")
     faults = [Fault(kind, *rng.sample(sorted(fleet.hosts), 2), rng.random()) for kind in rng.sample(KINDS, len(KINDS))]

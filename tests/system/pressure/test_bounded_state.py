@@ -83,7 +83,7 @@ def list_growing(before, after):
     return ", ".join(f"{path} {sizes}" for path, sizes in growing.items() if not path.startswith(UNSTEADY))
 
 
-async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch):
+async def test_router_memory_stops_growing_once_its_bounded_histories_are_full(tmp_path, monkeypatch):
     for name, value in {
         "admin.requests._MAX_REQUESTS": 2,
         "admin.requests._MAX_UNSHARED": 2,
@@ -114,7 +114,7 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
     assert not list_growing(*sizes)
 
 
-def test_recent_hashes_exceed_their_limit_by_at_most_two_batches():
+def test_cache_of_recent_block_hashes_exceeds_its_limit_by_at_most_two_insert_batches():
     recent = RecentHashes(100)
     for first in range(0, 3000, 30):
         recent.current.update(dict.fromkeys(range(first, first + 30), True))
@@ -123,7 +123,7 @@ def test_recent_hashes_exceed_their_limit_by_at_most_two_batches():
     assert all(map(recent.get, range(2950, 3000)))
 
 
-def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch):  # noqa: F811
+def test_sidecar_memory_stops_growing_once_its_bounded_histories_are_full(start_sidecar, monkeypatch):  # noqa: F811
     for name, value in {
         "kvstore.daemon.rpc.connector._MAX_HANDOFFS": 8,
         "kvstore.daemon.handoff.outgoing._MAX_RECORDS": 8,
@@ -180,7 +180,7 @@ def test_the_eviction_history_forgets_old_keys(monkeypatch):
     assert 16 <= sizes["VisitTable._recent"] + sizes["VisitTable._earlier"] <= 2 * 17
 
 
-def test_owners_that_never_finish_are_forgotten():
+def test_cost_model_stays_bounded_if_requests_begin_and_never_finish():
     costs = CostModel()
     sizes = []
     for batch in range(2):

@@ -77,7 +77,7 @@ def test_dynamo_chooses_the_connector_that_hands_off():
     assert result.returncode == 0, result.stderr
 
 
-def test_kvferry_hands_off(tmp_path, model, expected):
+def test_kvferry_hands_off_kv_between_dynamo_workers(tmp_path, model, expected):
     with Servers(tmp_path, model) as servers:
         dynamo = start_dynamo(servers, configure_kvferry)
         assert generate(dynamo.frontend) == expected
@@ -87,7 +87,7 @@ def test_kvferry_hands_off(tmp_path, model, expected):
         wait_until(lambda: count_stored_blocks(dynamo.router).get("prefill") == NUM_FULL_BLOCKS, "the prompts are stored", 30)
 
 
-def test_nixl_hands_off_and_kvferry_stores(tmp_path, model, expected):
+def test_nixl_hands_off_kv_while_kvferry_stores_it_under_dynamo(tmp_path, model, expected):
     with Servers(tmp_path, model) as servers:
         dynamo = start_dynamo(servers, configure_beside_nixl)
         assert generate(dynamo.frontend) == expected

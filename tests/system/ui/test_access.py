@@ -95,13 +95,13 @@ def test_another_origin_cannot_use_a_signed_in_browser(ui, cluster):
     ui.expect_cells(stored.holder, 4)
 
 
-def test_policy_forbids_parsing_strings_as_markup(ui):
+def test_content_security_policy_forbids_parsing_strings_as_markup(ui):
     ui.expected_errors.append("TrustedHTML")
     with pytest.raises(Error, match="TrustedHTML"):
         ui.page.evaluate("document.body.innerHTML = '<b>text</b>'")
 
 
-def test_bundle_is_compressed_and_revalidated(cluster):
+def test_dashboard_bundle_is_compressed_and_revalidated(cluster):
     url = f"{cluster.url}/admin/admin.js"
     compressed, plain = (cluster.http.get(url, headers={"accept-encoding": each}) for each in ("br, gzip", "gzip;q=0"))
     assert compressed.content == plain.content

@@ -11,7 +11,7 @@ from tests.fakes.link_fabric import RATE, ModelledFabric
 from tests.system.ui.cluster import MARKUP
 
 
-def test_probing_fills_the_matrix(ui):
+def test_probing_links_fills_the_dashboards_link_matrix(ui):
     ui.show("Links")
     ui.click("Probe now")
     cells = ui.panel("Link matrix").locator("[data-level]")

@@ -43,7 +43,7 @@ def test_search_applies_the_chat_template_and_finds_the_tenant(ui, cluster):
     expect(ui.selection).to_contain_text("shorter than one block")
 
 
-def test_migrate_moves_a_prefix_on_the_map(ui, cluster):
+def test_migrate_action_moves_a_prefix_on_the_placement_map(ui, cluster):
     stored = cluster.store("migrate", 9)
     ui.search(stored.prompt)
     ui.expect_cells(stored.holder, 9)

@@ -83,7 +83,7 @@ def test_dashboard_shows_held_blocks_and_tenant_quotas(ui, cluster):
     cluster.wait_whole(3)
 
 
-def test_held_load_shows_its_source_and_cause(ui):
+def test_dashboard_shows_the_peer_and_cause_of_blocks_quarantined_by_a_failed_kv_load(ui):
     hold = Hold(instance="decode-0", node="decode-0", owner="r1/decode", request_id="r1", stage="handoff", num_blocks=37)
     hold.MergeFrom(Hold(held_seconds=12, peer="10.0.0.7:7100", cause=f"the source stopped responding {MARKUP}"))
     body = MessageToJson(ListHoldsResponse(holds=[hold], total_size=1), always_print_fields_with_no_presence=True)
@@ -131,7 +131,7 @@ def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster
         expect(ui.panel("Request details")).to_contain_text(request_id)
 
 
-def test_an_engine_cache_that_the_router_cannot_see_names_the_remedy(ui, tmp_path):
+def test_dashboard_shows_the_remedy_if_the_router_cannot_see_an_engines_prefix_cache(ui, tmp_path):
     body = Reply(ListInstancesResponse(instances=[describe_member(Member("blind", [], EngineCache()))])).json
     ui.page.route("**/ListInstances", lambda route: route.fulfill(body=body, content_type="application/json"))
     expect(ui.card("blind")).to_contain_text(re.compile("contents unknown.*--kv-events-config"))

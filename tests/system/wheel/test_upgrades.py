@@ -20,7 +20,7 @@ REPORT = "import kvferry, kvferry.transfer.code as module; print(kvferry.__versi
     ],
     ids=", ".join,
 )
-def test_upgrade_replaces_the_code(tmp_path, forms):
+def test_installing_a_newer_wheel_replaces_the_installed_code(tmp_path, forms):
     repository = Repository(tmp_path / "repository")
     python = tmp_path / "venv/bin/python"
     versions = [Version("0.2.0.dev0")]

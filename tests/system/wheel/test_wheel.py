@@ -40,7 +40,7 @@ def test_wheel_runs_on_manylinux_2_28(wheel):
 
 
 @pytest.mark.extended
-def test_core_exports_only_its_entry_point_and_names_no_build_directory(wheel):
+def test_native_library_exports_only_its_entry_point_and_names_no_build_directory(wheel):
     with zipfile.ZipFile(wheel) as archive:
         [core] = [ELFFile(io.BytesIO(archive.read(name))) for name in archive.namelist() if name.endswith(".so")]
     symbols = core.get_section_by_name(".dynsym").iter_symbols()

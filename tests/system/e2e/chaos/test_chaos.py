@@ -33,7 +33,7 @@ def test_responses_stay_correct_under_process_faults(tmp_path, run_seed):
     ("faults", "passes"),
     [({}, False), ({"missed": 4}, False), ({"kill": 1, "missed": 3}, False), ({"kill": 3, "missed": 1}, True)],
 )
-def test_round_fails_unless_half_of_its_faults_were_injected(faults, passes):
+def test_chaos_round_fails_unless_half_of_its_planned_faults_were_injected(faults, passes):
     result = Result(Counter(faults))
     result.check_faults_injected()
     assert (not result.tally.wrong) == passes
