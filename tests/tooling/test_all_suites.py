@@ -43,7 +43,7 @@ def test_scheduled_workflow_covers_every_suite(run_all, pytestconfig):
     assert run_all("unknown") == (2, {})
 
 
-def test_failure_does_not_stop_the_others_and_only_rdma_sees_the_launcher(run_all):
+def test_failed_suite_does_not_stop_the_others_and_only_the_rdma_suite_gets_the_vm_launcher(run_all):
     status, summary = run_all("core", make='[ -z "$KVFERRY_RDMA_VM" ] && [ "$1" != test ]')
     assert (status, [name for name in summary if summary[name][0] != "passed"]) == (1, ["test", "test-rdma"])
 

@@ -27,7 +27,7 @@ def sample_fleet(prefills, num_prompts, num_received, *, pid=3, has_sidecar=True
         ((WORKING, WORKING), True, (), False),
     ],
 )
-def test_fleet_may_stop_handing_off_only_while_it_cannot(prefills, has_sidecar, disturbed, is_excused):
+def test_chaos_run_excuses_missing_handoffs_only_while_faults_make_them_impossible(prefills, has_sidecar, disturbed, is_excused):
     counts = HandoffCounts(sample_fleet((WORKING, WORKING), 0, 0))
     counts.add(sample_fleet((WORKING, WORKING), 50, 50), ())
     for num_prompts in range(100, 1000, 50):
@@ -35,13 +35,13 @@ def test_fleet_may_stop_handing_off_only_while_it_cannot(prefills, has_sidecar, 
     assert counts.reaches_floor(12) == is_excused
 
 
-def test_run_without_any_handoff_fails():
+def test_chaos_run_without_any_handoff_fails():
     counts = HandoffCounts(sample_fleet((DOWN, DOWN), 7, 7))
     counts.add(sample_fleet((DOWN, DOWN), 100, 7), ())
     assert not counts.reaches_floor(12)
 
 
-def test_counts_survive_a_failed_sample_and_a_restart():
+def test_handoff_totals_survive_a_failed_metrics_scrape_and_an_engine_restart():
     first = sample_fleet((WORKING, WORKING), 10, 10)
     counts = HandoffCounts(first)
     counts.add(first | {"decode-0": Sample(3)}, ())

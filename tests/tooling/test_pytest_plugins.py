@@ -25,7 +25,7 @@ NEEDS_REDIS = "@pytest.mark.skipif(True, reason='needs redis-server')\ndef test_
         pytest.param("pytest.importorskip('absent_module')", "--require-dependencies", 2, id="missing-module"),
     ],
 )
-def test_skip_guards_set_the_exit_status(source, options, status, tmp_path, pytestconfig):
+def test_pytest_fails_on_a_forbidden_skip_or_if_no_test_ran(source, options, status, tmp_path, pytestconfig):
     (tmp_path / "test_example.py").write_text(f"import pytest\n{source}")
     env = {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.skip_guards", f"--basetemp={tmp_path}/tmp", *options.split()]
@@ -34,7 +34,7 @@ def test_skip_guards_set_the_exit_status(source, options, status, tmp_path, pyte
     assert ("no test ran" in result.stdout or "forbids this skip" in result.stdout) == bool(status)
 
 
-def test_slow_paths_exist(pytestconfig):
+def test_paths_listed_as_slow_or_extended_tests_exist(pytestconfig):
     assert [path for path in SLOW_PATHS + EXTENDED_PATHS if not (pytestconfig.rootpath / path).exists()] == []
 
 

@@ -16,7 +16,7 @@ import pytest
         ("maybe", 1, "invalid KVFERRY_REQUIRE_CORE 'maybe'"),
     ],
 )
-def test_require_core_decides_whether_a_failed_build_is_fatal(value, status, message, tmp_path, pytestconfig):
+def test_require_core_setting_makes_a_failed_native_build_fatal(value, status, message, tmp_path, pytestconfig):
     shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
     native = tmp_path / "kvferry/transfer/native"
     native.mkdir(parents=True)

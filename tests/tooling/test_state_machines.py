@@ -7,7 +7,7 @@ import pytest
 from tests.support.state_machines import PAGE, page
 
 
-def test_page_matches_transition_tables(request: pytest.FixtureRequest) -> None:
+def test_state_machine_docs_match_the_transition_tables_in_the_code(request: pytest.FixtureRequest) -> None:
     if request.config.getoption("--rewrite"):
         PAGE.write_text(page())
     assert PAGE.read_text() == page()

@@ -28,7 +28,7 @@ def test_package_reports_the_installed_version():
     assert kvferry.__version__ == importlib.metadata.version("kvferry")
 
 
-def test_every_form_of_a_commit_has_the_same_version(repository, tmp_path):
+def test_clones_archives_and_copies_of_a_commit_have_the_same_version(repository, tmp_path):
     repository.commit("second", 61)
     version = read_version(repository.path, TZ="Asia/Tokyo")
     assert re.fullmatch(rf"0\.2\.0\.dev20270115080101\+g{repository.git('rev-parse', 'HEAD')[:8]}\.s\w{{8}}", str(version))
@@ -59,7 +59,7 @@ def test_edits_change_the_version_and_build_output_does_not(repository, tmp_path
 
 @pytest.mark.parametrize("form", ["checkout", "shallow clone", "archive"])
 @pytest.mark.parametrize("release", ["0.2.0", "0.2.0rc1"])
-def test_tag_gives_the_declared_version_between_those_of_its_neighbors(repository, tmp_path, form, release):
+def test_tagged_commit_has_the_release_version_which_sorts_between_adjacent_commits(repository, tmp_path, form, release):
     before = read_version(repository.path)
     repository.declare(release)
     repository.commit("release", 10)
@@ -69,11 +69,11 @@ def test_tag_gives_the_declared_version_between_those_of_its_neighbors(repositor
     assert before < Version(release) < read_version(repository.export(form, tmp_path / "fix")) < Version("0.2.1.dev0")
 
 
-def test_copy_ignores_an_enclosing_repository_and_needs_no_git(repository):
+def test_version_of_a_source_copy_ignores_an_enclosing_repository_and_needs_no_git(repository):
     assert read_version(repository.export("copy", repository.path / "build/copy")).local.startswith("s")
     assert read_version(repository.path, PATH="/nonexistent").local.startswith("s")
 
 
-def test_image_build_can_give_the_version(repository):
+def test_build_version_variable_overrides_the_computed_version(repository):
     assert read_version(repository.path, KVFERRY_BUILD_VERSION="1.2.0") == Version("1.2.0")
     assert read_version(repository.path, KVFERRY_BUILD_VERSION="") == read_version(repository.path)

@@ -12,7 +12,7 @@ from kvferry.security.authority import Authority
 NAME = "kvferry_certificate_expiry_timestamp_seconds"
 
 
-def test_expiry_is_that_of_the_certificate_or_infinite(tmp_path, monkeypatch):
+def test_expiry_gauge_reports_the_certificates_expiry_or_infinity_without_a_certificate(tmp_path, monkeypatch):
     registry = metrics.Metrics().registry
     authority = Authority.create()
     assert registry.get_sample_value(NAME) == math.inf

@@ -94,12 +94,12 @@ def test_dashboard_uses_existing_metrics_and_labels():
 
 
 @pytest.mark.parametrize("query", ["rate(kvferry_requests[1m])", 'kvferry_nodes{path="tcp"}', "sum by (path) (kvferry_nodes)"])
-def test_unknown_names_are_detected(query):
+def test_query_checker_detects_unknown_metric_and_label_names(query):
     with pytest.raises(AssertionError):
         infer_labels(promql.parse(query))
 
 
-def test_every_alert_has_a_case_and_is_documented():
+def test_every_alert_has_a_test_case_and_is_documented():
     names = [rule["alert"] for rule in RULES]
     assert [case["name"] for case in yaml.safe_load(CASES.read_text())["tests"]] == names
     assert all(rule["annotations"]["summary"] and rule["annotations"]["description"] for rule in RULES)
