@@ -190,7 +190,7 @@ async def test_requests_move_with_their_kv_from_several_api_servers(start):
     [(DATA_PARALLEL, 2, False, True), (DATA_PARALLEL, 2, True, False), ("--tensor-parallel-size=2", 1, True, True)],
     ids=["parent", "spawned group", "group with workers"],
 )
-async def test_requests_that_cannot_move_finish_after_sigterm(start, flag, num_servers, is_for_group, forks):
+async def test_requests_that_cannot_migrate_finish_after_sigterm(start, flag, num_servers, is_for_group, forks):
     only = await start("only", flag, forks=forks)
     await wait_for_servers(only, num_servers)
     async with cluster.serving([], prefill=(only.url,), decode=(only.url,), stall_timeout=300) as router:

@@ -140,7 +140,7 @@ async def test_verify_passes_and_cleans_up(fleet):
 
 
 @pytest.mark.parametrize(("kind", "block"), [("foreign", 1), ("heads", 0), ("scale", 0), ("bit", 0)])
-async def test_verify_locates_a_wrong_handoff(fleet, kind, block):
+async def test_verify_locates_a_corrupted_handoff(fleet, kind, block):
     async with planting(fleet.decode, kind, position=block):
         assert find_faults(fleet.url, "hand-off") == {("decode-0", 0, LAYER, block, "hand-off")}
 
@@ -187,7 +187,7 @@ async def test_continuous_audit_evicts_what_has_a_valid_checksum(fleet):
 
 
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 does not repeat the handshake when it wakes")
-async def test_write_to_the_weights_that_the_connector_overlooks_is_found(fleet, tmp_path):
+async def test_audit_detects_a_weight_change_that_the_connector_has_missed(fleet, tmp_path):
     [prompt] = make_prompts("sleep", 1)
     instance = fleet.decode
     name = "model.layers.1.input_layernorm.weight"
@@ -240,7 +240,7 @@ async def test_verify_passes_beside_nixl(beside_nixl):
     assert await beside_nixl.decode.read_metric("nixl_bytes_transferred_count")
 
 
-async def test_verify_locates_a_zeroed_state_beside_nixl(beside_nixl):
+async def test_verify_locates_a_zeroed_recurrent_state_beside_nixl(beside_nixl):
     async with planting(beside_nixl.decode, "state", "model.layers.2.mixer"):
         assert find_faults(beside_nixl.url, "hand-off") == {("decode-0", 0, "model.layers.2.mixer", 0, "hand-off")}
 

@@ -19,7 +19,7 @@ from tests.vllm.engines import ENVIRONMENT
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_every_setup_is_measured(tmp_path: Path) -> None:
+async def test_vllm_benchmark_measures_every_deployment_setup(tmp_path: Path) -> None:
     flags = {
         "model": tiny_llama(tmp_path / "tiny", head_dim=32),
         "pool-bytes": "64MiB",

@@ -112,7 +112,7 @@ def read_output(path, response):
 
 # After SIGTERM, the engine would stay until its requests have moved or finished, as test_api_servers.py checks.
 @pytest.mark.parametrize("fault", ["SIGINT", "SIGINT to the group", "SIGKILL to the engine core"])
-async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet, fault):
+async def test_another_instance_completes_the_requests_of_an_engine_that_goes_away(fleet, fault):
     victim, survivor = fleet.decode
     requests = [
         (TEXT, {"prompt": QUESTION, "max_tokens": 250, "stream": True}),
@@ -152,7 +152,7 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
 
 
 @pytest.mark.healthy_fleet
-async def test_an_operators_abort_is_passed_on(fleet):
+async def test_abort_by_an_operator_reaches_the_client_and_is_not_retried(fleet):
     async with start_router(fleet, decode=fleet.decode[1:]) as router:
         body = {**GREEDY, "prompt": QUESTION, "max_tokens": 900, "stream": True}
         async with router.http.stream("POST", TEXT, json=body) as response:
@@ -165,7 +165,7 @@ async def test_an_operators_abort_is_passed_on(fleet):
 
 
 @pytest.mark.parametrize("fields", [{"stop": "never said"}, {"stream_interval": 3}])
-async def test_a_chat_continues_behind_a_tool_parser_and_after_skipped_tokens(fleet, fields):
+async def test_cut_chat_stream_resumes_with_a_tool_parser_and_after_skipped_special_tokens(fleet, fields):
     body = {**GREEDY, "messages": MESSAGES, "max_tokens": 24, "stream": True, **fields}
     url = fleet.decode[1]
     cutter = Cutter(fleet.decode[1])
@@ -223,7 +223,7 @@ async def test_a_frozen_decode_instance_is_avoided_after_two_timeouts(fleet):
     assert await count_received(survivor) == received + 10
 
 
-async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, monkeypatch):
+async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks(fleet, run_seed, monkeypatch):
     rng = random.Random(run_seed)
     cutter = Cutter(fleet.prefill[0])
 
@@ -258,7 +258,7 @@ async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, mon
         await assert_free()
 
 
-async def test_input_that_makes_the_engine_fail_costs_other_requests_nothing(fleet):
+async def test_input_that_makes_the_engine_fail_does_not_affect_other_requests(fleet):
     """vLLM 0.32 responds to this with 500, as it does to a ``file:`` image, for which the test environments lack torchvision."""
     empty = {"type": "message", "role": "assistant", "id": "a", "status": "completed", "content": []}
     body = {**GREEDY, "input": [empty], "max_output_tokens": 1}

@@ -59,7 +59,7 @@ async def hand_off_concurrently(source, target, prompt, name):
 
 
 @pytest.mark.healthy_fleet
-async def test_handoffs_are_used_once_the_router_dispatches_concurrently(fleet):
+async def test_checksummed_handoffs_succeed_when_prefill_and_decode_are_dispatched_concurrently(fleet):
     prompts = make_prompts("router", 7, 70)
     async with router_process([fleet.source.url], [fleet.target.url]) as http:
         router = Server(http)
@@ -94,7 +94,7 @@ async def test_drained_requests_move_with_verified_kv(fleet):
             assert await responses == expected
 
 
-async def test_a_flipped_bit_is_caught(fleet):
+async def test_kv_checksum_catches_a_flipped_bit(fleet):
     prompts = make_prompts("corrupt", 2, 70)
     expected = expected_tokens(fleet.model, prompts)
     flag = fleet.target.sidecar.socket_dir / "corrupt"

@@ -139,34 +139,34 @@ def found(tmp_path_factory):
     return json.loads(path.read_text())
 
 
-def test_every_cache_kind_has_a_policy(found):
+def test_connector_classifies_every_kv_cache_kind_of_the_installed_vllm(found):
     """If this fails, add the new kind to ``compat/caches.py``, and a model that has it to ``gpu_layers.py``."""
     assert len(found["kinds"]) > 8
     assert set(found["kinds"]) - NEVER_TRANSFERRED - ABSTRACT - KINDS.keys() == set()
 
 
-def test_every_hook_is_implemented_or_has_a_reason(found):
+def test_every_vllm_connector_hook_is_implemented_or_listed_as_unused(found):
     """If this fails, implement the new hook. MultiConnector offers many features only if all its children do."""
     assert len(found["implemented"]) > 20
     assert set(found["inherited"]) - UNUSED_HOOKS.keys() == set()
     assert UNUSED_HOOKS.keys().isdisjoint(found["implemented"])
 
 
-def test_only_connectors_that_hand_off_replace_the_handoffs(found):
+def test_only_vllms_prefill_decode_connectors_are_detected_as_doing_their_own_handoffs(found):
     expected = {"NixlConnector", "NixlPullConnector", "NixlPushConnector", "MoRIIOConnector", "MooncakeConnector"}
     expected |= {"MooncakePullConnector"} & found["siblings"].keys()
     assert {name for name, hands_off in found["siblings"].items() if hands_off} == expected
 
 
-def test_the_connector_imports_no_released_extras(found):
+def test_connector_does_not_import_legacy_feature_modules(found):
     assert found["extras"] == []
 
 
-def test_the_installed_release_has_all_that_is_used(found):
+def test_installed_vllm_has_every_api_that_the_connector_uses(found):
     assert found["missing"] == []
 
 
-def test_a_newer_release_runs_with_one_warning(found):
+def test_newer_vllm_version_runs_with_one_warning(found):
     [warning] = found["warnings"]
     assert "not 0.99.0" in warning
 
@@ -177,16 +177,16 @@ def test_gpudirect_and_direct_paths_ask_for_a_cache_that_can_be_registered(found
     assert found["access"] == [[], ["REGISTERS", "LEGACY_IPC"], ["REGISTERS"], *[["REGISTERS", "EXPORTS_FABRIC"]] * 2]
 
 
-def test_routed_experts_rule_out_external_kv_only_on_old_releases(found):
+def test_routed_experts_rule_out_external_kv_only_on_old_vllm_versions(found):
     assert found["loses experts"] == [False, not IS_OFFICIAL]
 
 
-def test_only_the_v1_model_runner_may_load_within_a_step(found):
+def test_only_the_v1_model_runner_may_load_kv_within_a_step(found):
     """The V2 runner returns wrong tokens after such a load has failed. ``test_pair.py`` fails one wherever they are allowed."""
     assert found["repeats steps"] is not IS_OFFICIAL
 
 
-def test_a_missing_weight_hook_is_named(found):
+def test_missing_vllm_weight_update_hook_is_named_in_the_error(found):
     assert "vLLM 0.99.0" in found["error"]
     assert "Worker.finish_weight_update (to notice weight updates)" in found["error"]
 

@@ -106,7 +106,7 @@ async def generating(instance, num_tokens):
     await eventually(has_generated, "the request is running", 120)
 
 
-async def test_stream_stays_if_the_target_has_the_next_weights(training):
+async def test_stream_is_not_migrated_to_an_instance_with_newer_weights(training):
     expected = await read_undisturbed(training.old, LETTERS)
     await train(training, training.new, "step-2")
     assert await move(training.old, training.new, LETTERS) == ("stayed", expected)
@@ -117,7 +117,7 @@ async def test_stream_stays_if_the_target_has_the_next_weights(training):
         assert await move(training.old, training.new, LETTERS) == ("moved", updated)
 
 
-async def test_unnamed_updates_are_compared_by_their_tensors(training):
+async def test_stream_resumes_after_unversioned_weight_updates_only_if_the_tensors_are_equal(training):
     await train(training, training.old)
     whole = await record(training.old, LETTERS)
     assert await resume(training.new, LETTERS, cut_after_first_output(whole)) == "weights"
@@ -139,7 +139,7 @@ async def test_unidentified_weights_match_only_themselves(training, tmp_path):
     assert await resume(training.old, LETTERS, trail) == "weights"
 
 
-async def test_weights_change_while_a_resumed_request_waits(training):
+async def test_queued_resume_request_is_refused_if_the_weights_change_while_it_waits(training):
     trail = cut_after_first_output(await record(training.old, LETTERS))
     await training.new.post("/pause?mode=keep")
     resuming = asyncio.create_task(resume(training.new, LETTERS, trail))
@@ -195,14 +195,14 @@ async def test_stream_finishes_with_the_adapter_that_it_had(pair, tmp_path, chan
     assert outcome == ("moved" if change == "none" else "stayed")
 
 
-async def test_stream_stays_if_the_targets_context_is_too_short(pair):
+async def test_stream_is_not_migrated_if_the_targets_context_is_too_short(pair):
     case = build_case(TEXT, 48, prompt=(QUESTION * 4)[:220], **FEW_LETTERS)
     outcome, actual = await move(pair.old, pair.new, case)
     assert actual["usage"][0]["completion_tokens"] == 48
     assert outcome == "stayed"
 
 
-async def test_longer_context_does_not_extend_a_response(pair):
+async def test_resuming_on_an_instance_with_a_longer_context_does_not_extend_the_response(pair):
     case = build_case(TEXT, 48, prompt=(QUESTION * 4)[:240], **FEW_LETTERS)
     expected = await read_undisturbed(pair.new, case)
     assert expected["usage"][0]["completion_tokens"] == 16
@@ -218,13 +218,13 @@ async def test_longer_context_does_not_extend_a_response(pair):
     ],
     ids=["chat", "responses", "stop token"],
 )
-async def test_target_adopts_the_sampling_defaults(pair, case):
+async def test_resuming_instance_adopts_the_original_sampling_defaults(pair, case):
     expected = await read_undisturbed(pair.old, case)
     assert await read_undisturbed(pair.new, case) != expected
     assert await move(pair.old, pair.new, case, num_events=6) == ("moved", expected)
 
 
-async def test_target_adopts_a_prompt_that_it_would_render_differently(pair):
+async def test_resuming_instance_adopts_a_prompt_that_it_would_render_differently(pair):
     case = build_case(CHAT, 150, chat_template_kwargs={"dated": True}, **FEW_LETTERS)  # It must still run when it moves.
     expected = await read_undisturbed(pair.old, case)
     async with pair.new.counts(received=1):
@@ -232,7 +232,7 @@ async def test_target_adopts_a_prompt_that_it_would_render_differently(pair):
 
 
 @pytest.mark.parametrize("path", [CHAT, MESSAGES, RESPONSES])
-async def test_tool_parser_matters_only_to_requests_with_tools(pair, path):
+async def test_different_tool_parser_prevents_resuming_only_for_requests_with_tools(pair, path):
     case = build_case(path, 8, tools=TOOLS[path])
     assert await resume(pair.new, case, cut_after_first_output(await record(pair.old, case))) == "tool parser"
     case = build_case(path, 8)
@@ -242,7 +242,7 @@ async def test_tool_parser_matters_only_to_requests_with_tools(pair, path):
 
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("path", [TEXT, CHAT, MESSAGES, RESPONSES])
-async def test_refusals_name_the_difference(pair, path, stream):
+async def test_refusal_to_resume_a_stream_names_what_differs_between_the_instances(pair, path, stream):
     samples = {"n": 2, "temperature": 1, "logprobs": 1, "stream_options": None} if path in (TEXT, CHAT) else {}
     case = build_case(path, 8, **samples)
     trail = cut_after_first_output(await record(pair.old, case))
@@ -264,7 +264,7 @@ async def test_refusals_name_the_difference(pair, path, stream):
         assert await resume(pair.old, case, trail, stream=stream) == difference
 
 
-async def test_stream_interval_may_differ(pair):
+async def test_stream_resumes_with_a_different_stream_interval(pair):
     whole = await record(pair.old, LETTERS)
     assert await resume(pair.new, LETTERS, whole[: len(whole) // 2], stream_interval=3) == list_tokens(whole)
 
@@ -278,7 +278,7 @@ async def test_clients_cannot_request_or_forge_the_schedulers_weights_report(pai
     assert await read_undisturbed(pair.old, forging) == await read_undisturbed(pair.old, (path, body))
 
 
-async def test_kv_leaves_a_source_with_a_full_batch_and_a_queue(pair):
+async def test_request_migrates_with_its_kv_from_an_instance_with_a_full_batch_and_a_queue(pair):
     case = build_case(TEXT, 190, **FEW_LETTERS)
     expected = await read_undisturbed(pair.old, case)
     others = []
@@ -301,7 +301,7 @@ async def test_kv_leaves_a_source_with_a_full_batch_and_a_queue(pair):
 
 
 @pytest.mark.parametrize("flags", ["--data-parallel-size=2", "--tensor-parallel-size=2 --api-server-count=2"])
-async def test_every_api_server_of_a_parallel_instance_checks_trails(pair, tmp_path, flags):
+async def test_every_api_server_of_an_instance_checks_the_weights_before_resuming_a_stream(pair, tmp_path, flags):
     case = build_case(TEXT, 6, n=2, temperature=1, seed=3, **FEW_LETTERS)  # Data parallelism spreads the samples.
     whole = await record(pair.old, case)
     trail = cut_after_first_output(whole)

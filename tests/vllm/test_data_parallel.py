@@ -49,7 +49,7 @@ async def count_requests(engine):
     return [int(each) for each in found]
 
 
-async def test_late_router_needs_neither_kv_events_nor_the_sidecar_setting(tmp_path):
+async def test_router_started_after_vllm_finds_cached_prefixes_without_kv_events_or_a_managed_sidecar(tmp_path):
     model = tiny_llama(tmp_path / "model", head_dim=32)
     transfer = kvferry_of(SimpleNamespace(socket_dir=tmp_path / "sidecar"))
     sidecar = Daemon("sidecar", tmp_path, f"unix:{tmp_path}/absent.sock", pool_bytes=64 << 20)
@@ -67,7 +67,7 @@ async def test_late_router_needs_neither_kv_events_nor_the_sidecar_setting(tmp_p
             await cluster.eventually(lambda: pid not in children(os.getpid()), "vLLM has exited despite the open feed", 60)
 
 
-async def test_conversations_stay_on_their_ranks(tmp_path):
+async def test_turns_of_a_conversation_are_routed_to_the_same_dp_rank(tmp_path):
     model = tiny_llama(tmp_path / "model", head_dim=32)
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": "tcp://*:0"})
     flags = "-dp", "2", "--enable-prompt-tokens-details", f"--kv-events-config={events}"

@@ -56,7 +56,7 @@ async def require_clean(pair):
             assert not count_lines(engine, text), text
 
 
-async def test_tokens_are_equal_under_aborts_and_preemption(pair):
+async def test_output_tokens_stay_correct_under_aborts_and_preemption(pair):
     """Every prompt exceeds the pool. Four of them fill the KV cache, so growing responses force preemptions."""
     prompts = draw_prompts(1, 8, range(600, 608))
     expected = await compute_expected(pair, prompts, 80)
@@ -99,7 +99,7 @@ async def test_preempted_prefill_hands_off_correct_kv(pair):
     await require_clean(pair)
 
 
-async def test_concurrent_dispatch_with_more_prompts_than_fit(pair):
+async def test_concurrent_handoffs_that_exceed_the_staging_pool_all_give_correct_tokens(pair):
     known, *prompts = draw_prompts(4, 9, range(300, 700))
     expected = await compute_expected(pair, prompts, 12)
     params = await pair.compute(known)
@@ -112,7 +112,7 @@ async def test_concurrent_dispatch_with_more_prompts_than_fit(pair):
 
 
 @pytest.mark.parametrize("source", ["cache", "store", "chunks"])
-async def test_only_the_last_step_is_sent_after_its_kernels(pair, source, tmp_path):
+async def test_prefix_kv_reaches_decode_before_the_last_prefill_step_runs(pair, source, tmp_path):
     """The prefix is two steps long, and twice the staging pool."""
     [prompt] = draw_prompts(source, 1, [17 * BLOCK_TOKENS + 8])
     [expected] = await compute_expected(pair, [prompt], 4)
@@ -143,7 +143,7 @@ async def test_only_the_last_step_is_sent_after_its_kernels(pair, source, tmp_pa
     await require_clean(pair)
 
 
-async def test_store_keeps_blocks_of_requests_that_finish_before_their_download(pair):
+async def test_store_keeps_blocks_of_requests_that_finish_before_their_copy_to_host_memory(pair):
     prompts = draw_prompts(5, 9, range(300, 700))
     expected = await compute_expected(pair, prompts, 12)
     await asyncio.gather(*(pair.prefill.ask(prompt, 1) for prompt in prompts))

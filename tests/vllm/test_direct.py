@@ -118,7 +118,7 @@ async def refill(pair, model, seed):
     return prompts, expected
 
 
-async def test_tokens_are_equal_and_nixl_carries_the_bytes(pair, model):
+async def test_handoff_over_nixl_gives_the_expected_tokens(pair, model):
     [prompt] = make_prompts("equal", 1, 200)
     for each in (prompt[:70], prompt):  # The second finds a prefix in the decode instance's cache.
         assert await generate(pair.decode, [each], await pair.compute(each)) == expected_tokens(model, [each])
@@ -150,7 +150,7 @@ async def test_checksums_verify_a_concurrent_handoff(pair, model, is_corrupt):
     await eventually(pair.all_free, "all blocks are free", 30)
 
 
-async def test_late_write_after_an_abort_reaches_no_other_request(pair, model):
+async def test_nixl_write_that_lands_after_an_abort_reaches_no_other_request(pair, model):
     async with frozen_load(pair, "aborted"):
         await abort(pair, "aborted", NUM_PROMPT_BLOCKS)
         others, expected = await refill(pair, model, "aborted")
@@ -159,7 +159,7 @@ async def test_late_write_after_an_abort_reaches_no_other_request(pair, model):
     await eventually(pair.all_free, "the hold is released", 30)
 
 
-async def test_late_write_corrupts_other_requests_without_the_hold(pair, model):
+async def test_nixl_write_after_an_abort_corrupts_other_requests_if_blocks_are_not_quarantined(pair, model):
     (flag := pair.target.socket_dir / "no-holds").touch()
     try:
         async with frozen_load(pair, "unprotected"):
@@ -170,7 +170,7 @@ async def test_late_write_corrupts_other_requests_without_the_hold(pair, model):
         flag.unlink()
 
 
-async def test_load_that_times_out_is_recomputed_into_other_blocks(pair, model):
+async def test_kv_load_that_times_out_is_recomputed_into_other_blocks(pair, model):
     async with frozen_load(pair, "late") as (prompt, request):
         assert await request == expected_tokens(model, [prompt])
         others, expected = await refill(pair, model, "late")

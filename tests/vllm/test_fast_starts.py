@@ -77,7 +77,7 @@ async def test_copied_weights_have_the_identity_of_their_source_and_not_of_the_l
 
 
 @pytest.mark.vllm_ci
-async def test_snapshot_has_no_sidecar_and_hands_off_after_its_restore(start, models, tmp_path):
+async def test_vllm_restored_from_a_process_snapshot_starts_its_sidecar_and_hands_off(start, models, tmp_path):
     """No process is dumped, which needs CRIU."""
     base, tuned = models
     files = shutil.copytree(base, tmp_path / "files")

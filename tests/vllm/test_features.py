@@ -47,7 +47,7 @@ async def test_rust_frontend_serves_and_reports_that_failover_is_off(model, tmp_
     assert "the feature failover is off, because vLLM's Rust frontend" in (tmp_path / "log").read_text()
 
 
-async def test_idle_rank_reports_its_sidecar_through_several_api_servers(model, tmp_path):
+async def test_every_api_server_reports_that_an_idle_rank_has_lost_its_sidecar(model, tmp_path):
     async with directory_server(tmp_path / "directory.sock") as directory, contextlib.AsyncExitStack() as stack:
         sidecar = Daemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", pool_bytes=POOL_BYTES)
         stack.push_async_callback(sidecar.close)
@@ -64,7 +64,7 @@ async def test_idle_rank_reports_its_sidecar_through_several_api_servers(model, 
         await wait_for_faults(router, set())
 
 
-async def test_headless_engine_reports_with_its_first_step(model, tmp_path):
+async def test_headless_engine_reports_its_disabled_features_after_its_first_step(model, tmp_path):
     """The two commands share no journal, as on two hosts."""
     settings = {"socket_dir": str(tmp_path / "absent"), "attach_seconds": 0.1}
     transfer = {"kv_connector": "KvferryConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}

@@ -84,7 +84,7 @@ async def test_v1_model_runner_speculates_correctly_from_the_prefills_first_toke
 
 
 @pytest.mark.healthy_fleet
-async def test_any_router_gets_the_prefill_token(fleet):
+async def test_decode_uses_the_first_token_from_prefill_without_kvferrys_router(fleet):
     await check_first_tokens(fleet.prefill, fleet.decode)
 
 

@@ -153,7 +153,7 @@ def find_router_mismatch(*engines):
 
 
 @pytest.mark.parametrize(("case", "pools"), list(list_cases()))
-async def test_handed_off_bytes_are_equal(allocated, tmp_path_factory, caplog, monkeypatch, case, pools):
+async def test_gpu_cache_bytes_are_unchanged_by_a_handoff(allocated, tmp_path_factory, caplog, monkeypatch, case, pools):
     if not allocated.keys() >= set(COMPATIBLE[case]):
         pytest.skip("this vLLM allocates the cache differently")
     prefill, decode = (allocated[config] for config in COMPATIBLE[case])
@@ -183,7 +183,7 @@ async def test_handed_off_bytes_are_equal(allocated, tmp_path_factory, caplog, m
 
 
 @pytest.mark.parametrize("case", [*INCOMPATIBLE, *REFUSED_LATE])
-async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, case):
+async def test_handoff_between_incompatible_cache_formats_is_refused_with_the_cause(allocated, tmp_path_factory, caplog, case):
     *configs, cause = (INCOMPATIBLE | REFUSED_LATE)[case]
     prefill, decode = (allocated[config] for config in configs)
     assert case in REFUSED_LATE or cause in str(find_router_mismatch(prefill, decode))
@@ -203,7 +203,7 @@ async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, 
 
 
 @pytest.mark.parametrize("case", list(COMPATIBLE))
-async def test_stored_bytes_are_equal(allocated, tmp_path_factory, case):
+async def test_gpu_cache_bytes_round_trip_through_the_store(allocated, tmp_path_factory, case):
     """Each side of a pair stores a prompt. The other side reads it if it has the same pools, and otherwise the same side does."""
     if not allocated.keys() >= set(COMPATIBLE[case]):
         pytest.skip("this vLLM allocates the cache differently")
@@ -281,7 +281,7 @@ def test_cache_stays_layer_major_where_block_major_would_fail(allocated):
 
 
 @pytest.mark.parametrize("release", snapshots.list_releases("vllm_caches.json"))
-def test_released_formats_are_kept(allocated, release):
+def test_gpu_cache_formats_equal_those_recorded_for_earlier_releases(allocated, release):
     """An earlier vLLM cannot allocate every recorded configuration."""
     current = vllm_caches.describe(allocated)
     released = {name: formats for name, formats in snapshots.load("vllm_caches", release).items() if name in current}
@@ -290,7 +290,7 @@ def test_released_formats_are_kept(allocated, release):
 
 
 @pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
-def test_another_vllm_has_the_same_formats_and_store_keys(allocated, tmp_path):
+def test_another_vllm_version_has_the_same_cache_formats_and_store_keys(allocated, tmp_path):
     others = allocate_with(OTHER_PYTHON, tmp_path)
     assert len(others) > len(COMPATIBLE)
     for config in others.keys() & allocated.keys():

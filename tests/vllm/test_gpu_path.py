@@ -59,7 +59,7 @@ async def test_first_token_comes_from_the_prefill_instance(pair):
     await check_first_tokens(prefill, decode)
 
 
-async def test_the_store_serves_a_forgotten_prompt(pair):
+async def test_store_serves_a_prompt_after_vllms_prefix_cache_is_reset(pair):
     _, model, prefill, _ = pair
     prompts = make_prompts("store", 2)
     await prefill.generate(prompts, max_tokens=1)

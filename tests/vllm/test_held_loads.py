@@ -32,7 +32,7 @@ def played(tmp_path_factory):
 
 
 @pytest.mark.parametrize("case", [case for case in HELD_LOADS if case.holders], ids=str)
-def test_no_request_uses_the_blocks_until_the_last_rank_releases_them(played, case):
+def test_blocks_of_a_failed_kv_load_are_not_reused_until_the_last_rank_releases_them(played, case):
     seen = played[case]
     assert seen.blocks
     assert seen.num_cached or case.config != DENSE, "a cached prefix must not make vLLM recompute in place"
@@ -43,5 +43,5 @@ def test_no_request_uses_the_blocks_until_the_last_rank_releases_them(played, ca
     assert seen.is_aborted_on_other_ranks == (0 in case.holders)
 
 
-def test_vllm_reuses_the_blocks_without_a_hold(played):
+def test_vllm_reuses_the_blocks_of_a_failed_kv_load_unless_the_connector_reserves_them(played):
     assert played[WITHOUT_HOLDS].used >= set(played[WITHOUT_HOLDS].blocks)

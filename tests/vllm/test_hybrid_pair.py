@@ -78,7 +78,7 @@ async def test_router_derives_the_tokens_of_each_turn_on_every_api(pair):
 
 
 @pytest.mark.vllm_ci
-async def test_selected_metrics_are_few_and_have_all_that_the_router_reads(pair):
+async def test_filtered_metrics_endpoint_is_small_and_has_every_metric_that_the_router_reads(pair):
     whole = (await pair.decode.http.get("/metrics")).content
     selected = (await pair.decode.http.get(SELECTION_PATH)).content
     assert len(selected) < len(whole) / 4
@@ -101,7 +101,7 @@ async def test_prompts_are_handed_off_and_stored(pair):
 
 
 @pytest.mark.vllm_ci
-async def test_audit_locates_a_flipped_bit_in_a_state(pair):
+async def test_audit_locates_a_flipped_bit_in_a_recurrent_state(pair):
     layer = "model.layers.2.mixer"
     async with planting(pair.decode, "state bit", layer, position=1):
         answer = audit(pair.router.http.base_url, (), make_prompts("audit", 1, 12)[0])
@@ -111,7 +111,7 @@ async def test_audit_locates_a_flipped_bit_in_a_state(pair):
 
 
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_audit_passes_a_turn_and_a_failover(pair):
+async def test_kv_audit_passes_for_a_second_conversation_turn_and_a_failover(pair):
     status, rows, _ = await asyncio.to_thread(verify, pair.router.http.base_url, select("turn", "failover"))
     assert status == 0
     assert [rows[check][0]["coverage"]["not_compared"] for check in ("turn", "failover")] == [[], []]
@@ -119,7 +119,7 @@ async def test_audit_passes_a_turn_and_a_failover(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_audit_compares_a_moved_state_with_its_source(pair):
+async def test_audit_compares_a_migrated_recurrent_state_with_its_source(pair):
     urls = (pair.prefill.url, pair.decode.url)
     fields = {"interruption": "move", "destination": {"name": urls[0]}, "max_output_tokens": 500, "report_coverage": True}
     async with cluster.serving([], prefill=urls[:1], decode=urls, admin_key=ADMIN_KEY, stall_timeout=300) as router:
@@ -131,7 +131,7 @@ async def test_audit_compares_a_moved_state_with_its_source(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_streams_of_agents_resume_after_two_cuts(pair):
+async def test_streams_of_agents_resume_after_two_connection_cuts(pair):
     names = "tools on /v1/messages", "tools on /v1/responses", "schema", "seed"
     async with cutting(pair.prefill.url, pair.decode.url) as (router, cutter):
         results = await asyncio.gather(*(check_cuts(router.url, cutter, CASES[name], [(6, 2)]) for name in names))
@@ -142,7 +142,7 @@ async def test_streams_of_agents_resume_after_two_cuts(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_stream_moves_with_its_recurrent_state(pair):
+async def test_stream_migrates_with_its_recurrent_state(pair):
     case = CASES["logprobs"]
     expected = await read_undisturbed(pair.prefill, case)
     async with pair.decode.counts(received=1):
@@ -151,7 +151,7 @@ async def test_stream_moves_with_its_recurrent_state(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_stream_stays_if_the_target_has_other_weights(pair):
+async def test_stream_is_not_migrated_if_the_target_has_other_weights(pair):
     case = CASES["logprobs"]
     expected = await read_undisturbed(pair.prefill, case)
     await pair.decode.rpc("kvferry_set_weight_version", version="next")
@@ -164,7 +164,7 @@ async def test_stream_stays_if_the_target_has_other_weights(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_target_adopts_the_prompt_limit_and_sampling_of_a_trail(pair):
+async def test_resuming_instance_adopts_the_original_prompt_max_tokens_and_sampling_settings(pair):
     prompt = [70, 71, 72]
     whole = await record(pair.prefill, build_case(TEXT, 8, prompt=prompt, **SAMPLED, **FEW_LETTERS))
     trail = cut_after_first_output(whole)
@@ -177,7 +177,7 @@ async def test_target_adopts_the_prompt_limit_and_sampling_of_a_trail(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_planted_misses_are_named_through_the_sdks_and_in_chromium(pair):
+async def test_causes_of_provoked_cache_misses_appear_in_sdk_responses_and_the_dashboard(pair):
     admin = {"authorization": f"Bearer {ADMIN_KEY}"}
 
     async def list_causes(headers):
@@ -232,7 +232,7 @@ def check_dashboard(url, names, planted):
 
 
 @pytest.mark.parametrize("name", ["tools on /v1/chat/completions", "logprobs"])
-async def test_stream_resumes_after_a_cut_at_any_event(pair, name):
+async def test_stream_resumes_after_a_connection_cut_at_any_event(pair, name):
     path, body = CASES[name]
     if "prompt" in body:  # The output crosses a block boundary.
         body = body | {"prompt": body["prompt"][:58]}
@@ -269,7 +269,7 @@ async def test_response_that_a_stop_string_ends_is_stored(pair):
 
 
 @pytest.mark.vllm_ci
-async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair, tmp_path):
+async def test_weight_written_during_wake_up_invalidates_stored_kv(pair, tmp_path):
     prompts = make_prompts("sleep", 1)
     instance = pair.decode
     name = "model.layers.0.input_layernorm.weight"
@@ -292,7 +292,7 @@ async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair
         await wait_for_handoffs(pair.router, pair.decode)
 
 
-async def test_store_hit_ends_before_the_end_of_a_prompt_that_nixl_has_shortened(tmp_path, monkeypatch):
+async def test_store_hit_leaves_a_token_to_compute_when_the_nixl_connector_truncates_the_prompt(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     monkeypatch.setenv("VLLM_SSM_CONV_STATE_LAYOUT", "DS")
     model = tiny_hybrid(tmp_path / "model")

@@ -84,14 +84,14 @@ async def test_handoff_transfers_whole_prompt(fleet, length):
     assert [handoff.report.bytes for handoff in handoffs] == [-(-length // 32) * block_bytes] * 3
 
 
-async def test_ordinary_engine_keeps_released_fingerprint(fleet):
+async def test_default_engine_has_the_fingerprint_of_earlier_releases(fleet):
     announced = (await fleet.newcomer.store_status()).info.worker.fingerprint
     assert announced.revision == fingerprint(fleet.new, torch.float32).revision
     assert announced.dtype in {f"float32, vLLM's, {isa}, 32 tokens a block" for isa in ("vec", "neon")}
     assert (announced.model, announced.quantization, announced.adapter) == ("LlamaForCausalLM", "none", "none")
 
 
-async def test_dummy_weights_are_never_shared(fleet):
+async def test_kv_computed_with_dummy_weights_is_never_shared(fleet):
     prompts = make_prompts("dummy")
     assert await fleet.dummy.generate(prompts) != expected_tokens(fleet.old, prompts)
     await asyncio.sleep(ANNOUNCE_SECONDS)
@@ -141,7 +141,7 @@ async def test_reloaded_engine_matches_engine_started_on_that_checkpoint(fleet):
 
 @pytest.mark.parametrize("first", ["prefill", "decode"])
 @pytest.mark.parametrize("reset", [True, False])
-async def test_half_updated_pair_recomputes(fleet, first, reset):
+async def test_decode_recomputes_if_only_one_instance_of_the_pair_has_updated_its_weights(fleet, first, reset):
     prompts = make_prompts(f"rolling {first} {reset}")
     await getattr(fleet, first).reload(fleet.new, reset=reset)
     async with fleet.decode.counts(received=0, lost=3):
@@ -177,7 +177,7 @@ async def test_stale_prefix_cache_is_not_handed_off_after_a_weight_update(fleet)
 
 
 @pytest.mark.parametrize("way", ["reload", "stream"])
-async def test_first_request_after_update_is_handed_off_without_reset(fleet, way):
+async def test_first_request_after_a_weight_update_is_handed_off_without_a_prefix_cache_reset(fleet, way):
     prompts = make_prompts(f"first {way}", count=1, length=31)  # too short for a store lookup, which may take a step
     for server in fleet.pair:
         await (server.reload if way == "reload" else server.stream_weights)(fleet.new, reset=False)
@@ -217,7 +217,7 @@ async def test_checkpoint_edit_outside_the_sampled_bytes_is_detected(fleet, tmp_
     await assert_shares_kv(fleet, tmp_path / "edited", prompts)
 
 
-async def test_direct_parameter_write_suspends_sharing_until_version_is_set(fleet, tmp_path):
+async def test_direct_weight_write_suspends_kv_sharing_until_a_weight_version_is_set(fleet, tmp_path):
     prompts = make_prompts("direct")
     name = "model.layers.0.input_layernorm.weight"
     edited = tmp_path / "edited"
@@ -235,7 +235,7 @@ async def test_direct_parameter_write_suspends_sharing_until_version_is_set(flee
     await assert_shares_kv(fleet, edited, prompts)
 
 
-async def test_external_reset_keeps_store_in_use(fleet):
+async def test_kv_is_still_shared_after_a_prefix_cache_reset_with_reset_external(fleet):
     await fleet.prefill.reset_prefix_cache("?reset_external=true")
     await assert_shares_kv(fleet, fleet.old, make_prompts("external"))
 
@@ -264,7 +264,7 @@ async def test_lora_handoff_requires_equal_adapter_content(fleet, tmp_path):
         assert await split(*fleet.pair, prompts, model="tuned") == expected
 
 
-async def test_misses_of_adapters_and_other_instances_are_named_through_the_sdks(fleet, tmp_path):
+async def test_sdk_responses_explain_cache_misses_caused_by_another_adapter_or_instance(fleet, tmp_path):
     make_adapter(fleet.old, tmp_path / "adapter", seed=3)
     urls = tuple(str(each.http.base_url).rstrip("/") for each in (fleet.prefill, fleet.newcomer))
     await fleet.prefill.post("/v1/load_lora_adapter", lora_name="planted", lora_path=str(tmp_path / "adapter"))

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_latents_arrive_unchanged(tmp_path: Path) -> None:
+async def test_mla_latent_kv_is_handed_off_unchanged(tmp_path: Path) -> None:
     draw = random.Random(1)
     # Those that vLLM prefers on processors with AMX take no latents of float32.
     async with pair(PYTHON, tiny_deepseek(tmp_path / "model"), tmp_path, block_tokens=16, attention="CPU_MLA") as engines:

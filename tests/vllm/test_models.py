@@ -68,7 +68,7 @@ async def test_recurrent_states_are_resharded(deployment, tmp_path):
 @pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
 @pytest.mark.parametrize("make_model", [llama, gemma], ids=["llama", "windows"])
 @pytest.mark.healthy_fleet
-async def test_two_vllm_releases_hand_off(deployment, tmp_path, make_model):
+async def test_kv_is_handed_off_between_two_vllm_versions(deployment, tmp_path, make_model):
     model = make_model(tmp_path)
     prefill, decode = await deployment.start_pair(model, "", "", OTHER_PYTHON)
     assert len({(await each.http.get("/version")).json()["version"] for each in (prefill, decode)}) == 2
@@ -131,7 +131,7 @@ async def test_every_pair_of_data_parallel_ranks_hands_off_with_expert_paralleli
             assert await decode.generate([prompt], kv_transfer_params=params, headers=target) == [expected]
 
 
-async def test_latents_reach_every_rank_of_an_unequal_peer(deployment, tmp_path):
+async def test_mla_latent_kv_reaches_every_rank_of_a_peer_with_another_tp_size(deployment, tmp_path):
     """On CPUs, vLLM decodes MLA differently than it prefills, so the KV bytes are compared instead of tokens."""
     flags = "--attention-backend=CPU_MLA --block-size=16"
     prefill, decode = await deployment.start_pair(tiny_deepseek(tmp_path), f"{flags} -tp 2", flags)
@@ -151,7 +151,7 @@ async def test_latents_reach_every_rank_of_an_unequal_peer(deployment, tmp_path)
         await source.wait_until_free()
 
 
-async def test_packed_blocks_of_unequal_size_are_refused_by_name(deployment, tmp_path):
+async def test_unsupported_block_size_mismatch_is_logged_with_its_flag_and_the_prompt_is_recomputed(deployment, tmp_path):
     model = llama(tmp_path)
     prompts = make_prompts("blocks", 1)
     prefill, decode = await deployment.start_pair(model, "", "--block-size=64")

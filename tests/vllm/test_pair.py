@@ -139,7 +139,7 @@ async def test_prompt_whose_kv_never_arrives_is_recomputed(engines: Pair) -> Non
     await eventually(engines.all_free, "free")
 
 
-async def test_prompt_with_different_tokens_is_recomputed(engines: Pair) -> None:
+async def test_decode_recomputes_if_its_prompt_differs_from_the_prefilled_one(engines: Pair) -> None:
     """Each engine makes tokens of the same messages, and one's chat template may write another date."""
     tokens = [*range(40)]
     other = tokens[::-1]
@@ -150,7 +150,7 @@ async def test_prompt_with_different_tokens_is_recomputed(engines: Pair) -> None
     await eventually(engines.all_free, "free")
 
 
-async def test_request_for_several_tokens_is_not_handed_off(engines: Pair) -> None:
+async def test_prefill_request_for_more_than_one_output_token_is_not_handed_off(engines: Pair) -> None:
     [tokens] = prompts(1, seed=10)
     assert (await engines.prefill.ask(tokens, 2, {"do_remote_decode": True})).params is None
 
@@ -235,7 +235,7 @@ async def test_frozen_sidecar_corrupts_nothing_when_it_resumes(engines: Pair) ->
     assert await engines.decode.digests() == before
 
 
-async def test_engines_outlive_their_daemons(engines: Pair) -> None:
+async def test_engines_survive_the_death_of_their_sidecars(engines: Pair) -> None:
     """Without them each computes what it is asked, from what it has in its cache; with new ones they are a pair again."""
     asked = prompts(12, seed=9)
     single = [(await engines.prefill.ask(tokens, 12)).tokens for tokens in asked]

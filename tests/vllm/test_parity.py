@@ -151,7 +151,7 @@ async def test_router_answers_as_a_plain_server(fleet, name):
 
 
 @pytest.mark.healthy_fleet
-async def test_corpus_has_every_route_of_the_server(fleet):
+async def test_parity_requests_cover_every_http_route_of_vllm(fleet):
     async with httpx.AsyncClient(trust_env=False) as http:
         paths = (await http.get(f"{fleet.plain}/openapi.json", timeout=120)).json()["paths"]
     covered = {case.path.replace("resp_unknown", "{response_id}") for case in CORPUS.values()}
@@ -160,7 +160,7 @@ async def test_corpus_has_every_route_of_the_server(fleet):
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses"])
 @pytest.mark.parametrize("stream", [False, True])
-async def test_cold_and_warm_usage_is_reported_and_counted(fleet, path, stream):
+async def test_token_usage_is_reported_and_counted_with_a_cold_and_a_warm_cache(fleet, path, stream):
     async def count_tokens():
         lines = (await fleet.http.get("/metrics")).text.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith("kvferry_tokens_total"))

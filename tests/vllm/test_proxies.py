@@ -144,7 +144,7 @@ async def check(pair, send, path, body, **counts):
     await prefill.wait_until_free()
 
 
-async def test_both_stacks_configure_their_engines_alike():
+async def test_llm_d_and_production_stack_examples_give_vllm_the_same_flags():
     patches = yaml.safe_load((STACKS / "llm-d/kustomization.yaml").read_text())["patches"]
     added = [step["value"] for patch in patches for step in yaml.safe_load(patch["patch"]) if step["op"] == "add"]
     assert added == 2 * read_flags()  # for a DisaggregatedSet, and for Deployments
@@ -184,5 +184,5 @@ async def test_all_samples_of_a_prompt_share_one_handoff(pair, path):
     assert await pair[1].read_counter("prefix_cache_hits") - hits >= 3 * 96  # The others find the prompt's whole blocks.
 
 
-async def test_the_engines_metrics_have_none_of_the_sidecars(pair):
+async def test_vllm_metrics_endpoint_exposes_no_sidecar_metrics(pair):
     assert "\nkvferry_" not in (await pair[0].http.get("/metrics")).text

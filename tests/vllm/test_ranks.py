@@ -69,7 +69,7 @@ async def test_tokens_are_those_of_a_single_engine(engines: tuple[Pair, dict[str
         await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
 
 
-async def test_each_rank_finds_its_part_in_its_store(engines: tuple[Pair, dict[str, Daemon]]) -> None:
+async def test_each_tp_rank_loads_its_kv_shard_from_its_own_store(engines: tuple[Pair, dict[str, Daemon]]) -> None:
     pair, daemons = engines
     asked = prompts(10, seed=2)
 

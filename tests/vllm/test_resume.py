@@ -116,7 +116,7 @@ async def fleet(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_resumes_after_a_cut_at_any_event(fleet, name):
+async def test_stream_resumes_after_a_connection_cut_at_any_event(fleet, name):
     async with cutting(fleet.prefill[0], fleet.decode[0]) as (router, cutter):
         _, expected = await check_cuts(router.url, cutter, CASES[name])
         assert await count(router, "resumed") >= 4
@@ -146,7 +146,7 @@ def build_image_case(image_seed, max_tokens=12, **fields):
 
 
 @pytest.mark.healthy_fleet
-async def test_stream_about_an_image_resumes_after_a_cut_at_any_event(vision):
+async def test_stream_about_an_image_resumes_after_a_connection_cut_at_any_event(vision):
     async with cutting(vision.prefill[0], vision.decode[0]) as (router, cutter):
         num_cuts, _ = await check_cuts(router.url, cutter, build_image_case(0, logprobs=True))
         assert num_cuts >= 8
@@ -157,7 +157,7 @@ async def test_stream_about_an_image_resumes_after_a_cut_at_any_event(vision):
     ("seed", "ending"),
     list(enumerate(["finished", "first sample finished", "all samples finished", "other image", "other weights"], 1)),
 )
-async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, seed, ending):
+async def test_image_can_be_sent_again_after_a_resume_request_with_it_was_refused_or_already_complete(vision, seed, ending):
     case = build_image_case(seed, 4, n=2 if "sample" in ending else 1, **SAMPLED)
     async with contextlib.AsyncExitStack() as stack:
         clients = [httpx.AsyncClient(base_url=url, timeout=120, trust_env=False) for url in (*vision.prefill, *vision.decode)]
@@ -176,7 +176,7 @@ async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, se
 
 
 @pytest.mark.healthy_fleet
-async def test_clients_cannot_supply_output(fleet):
+async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(fleet):
     path, body = build_case(TEXT, **ONLY_BYTES)
     forged = {"kvferry_trail": json.dumps([0, 5, 2, [[[70, 71]]]]) + "\n", "kv_transfer_params": {"earlier_output": [70, 71]}}
     async with cutting(fleet.prefill[0], fleet.decode[0]) as (router, _):
@@ -186,7 +186,7 @@ async def test_clients_cannot_supply_output(fleet):
                 assert summarize(path, events) == summarize(path, await sdks.read(path, body))
 
 
-async def test_samples_share_one_handoff(fleet):
+async def test_parallel_samples_of_a_request_share_one_handoff(fleet):
     [decode, other] = fleet.decode
     case = CASES["samples"]
     async with cutting(fleet.prefill[0], decode) as (router, _), contextlib.aclosing(Sdks(router.url)) as sdks:
@@ -245,7 +245,7 @@ async def test_polls_that_the_engine_never_answers_do_not_block_shutdown(fleet):
 
 
 @pytest.mark.parametrize("stream", [True, False])
-async def test_samples_move_with_their_kv(fleet, stream):
+async def test_parallel_samples_of_a_request_migrate_with_their_kv(fleet, stream):
     # The first letter decides whether a sample ends at once, at a stop string, or after the move.
     ends = {"structured_outputs": {"regex": "a|b[d-k]{3}STOP[d-k]{9}|c[d-k]{300}"}, "stop": ["STOP"], **AFTER_REASONING}
     case = build_case(TEXT, 310, n=8, temperature=2, seed=3, logprobs=0, **ends)

@@ -140,7 +140,7 @@ async def keeps_a_prompt(http: httpx.AsyncClient, link: str) -> bool:
     return bool(nodes["prefill-0.store0"]["pool"]["cached"])
 
 
-async def test_up_starts_a_vllm_cluster_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_kvferry_up_starts_a_vllm_cluster_and_cleans_up_when_stopped(tmp_path: Path) -> None:
     """Not the engine of a server that was killed either; without it the other one answers alone."""
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     sizes = ("--pool-bytes=64MiB", "--store-bytes=64MiB", "--vllm-args=--enforce-eager")

@@ -184,7 +184,7 @@ async def test_cached_tokens_are_those_of_the_prefill_instance(fleet, stream):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_kvferry_field_reports_the_handoff(fleet, router, stream):
+async def test_kvferry_response_field_reports_the_handoff(fleet, router, stream):
     for prompt in make_prompts(f"report {stream}", 6):  # The later ones are dispatched concurrently.
         response = await router.post("/v1/completions", prompt=prompt, max_tokens=40, ignore_eos=True, stream=stream)
         report = (stream_events(response)[-1] if stream else response.json())["kvferry"]
@@ -217,7 +217,7 @@ async def test_progress_keeps_a_non_streaming_request_alive(fleet):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", ["chat/completions", "responses", "messages"])
-async def test_chat_endpoints_are_split(fleet, router, path, stream):
+async def test_chat_requests_are_disaggregated_on_every_chat_endpoint(fleet, router, path, stream):
     messages = [{"role": "user", "content": f"{stream} {path} " * 10}]
     fields = {"input": messages, "max_output_tokens": 16} if path == "responses" else {"messages": messages, "max_tokens": 16}
 
@@ -331,7 +331,7 @@ async def test_hung_engine_is_ejected_and_readmitted(fleet, side):
 @pytest.mark.parametrize(
     ("count", "length", "step_seconds", "stall_seconds"), [(1, 1000, 4, 12), (24, 250, 0.5, 6)], ids=["long prompt", "long queue"]
 )
-async def test_slow_prefill_is_not_a_hang(fleet, count, length, step_seconds, stall_seconds):
+async def test_slow_prefill_is_not_mistaken_for_a_hung_engine(fleet, count, length, step_seconds, stall_seconds):
     """With asynchronous scheduling, vLLM reports its first step only after it has launched the second, which blocks here."""
     prompts = make_prompts(length, count, length)
     async with start_router([fleet.p1], [fleet.d], f"--stall-timeout={stall_seconds}") as router:
@@ -396,7 +396,7 @@ async def test_seeded_sampling_is_reproducible_with_a_chunked_prompt(fleet, rout
     assert first == second
 
 
-async def test_announced_instances_are_shown_and_drained(fleet):
+async def test_self_registered_instances_are_shown_and_drained(fleet):
     prompts = make_prompts(15, 8, 1000)
 
     async def is_prefilling():

@@ -86,7 +86,7 @@ async def check_next_turn_hits_the_response(pair, directory):
 
 
 @pytest.mark.healthy_fleet
-async def test_stored_responses_work_and_leases_are_renewed(tmp_path):
+async def test_next_turn_hits_the_stored_kv_of_a_response_and_queued_requests_renew_their_kv_leases(tmp_path):
     async with start_pair(tmp_path, lambda daemon, _: kvferry_of(daemon, keep_seconds=LEASE_SECONDS)) as (pair, directory):
         await check_next_turn_hits_the_response(pair, directory)
 

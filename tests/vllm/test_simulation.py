@@ -23,18 +23,18 @@ def simulate(*arguments):
     return result.stdout
 
 
-def test_scenarios_and_seeds_violate_nothing():
+def test_connector_invariants_hold_in_scripted_and_random_simulations():
     output = simulate("--scenarios", "--seeds=300")
     assert "stop_string_ends_a_response: passed" in output
     assert "0 of the seeds 0 to 299 violate an invariant" in output
 
 
-def test_planted_bugs_are_found():
+def test_connector_simulation_finds_the_injected_bugs():
     seeds = re.findall(r"found by seed (\d+)", simulate("--plant=each", "--seeds=3000"))  # It fails if one is not found.
     assert sum(int(seed) < 200 for seed in seeds) >= 10
 
 
-def test_audits_find_exactly_the_damage_in_each_cache_family():
+def test_audits_report_exactly_the_injected_corruption_for_each_kind_of_kv_cache():
     command = PYTHON, "-m", "tests.sim.vllm.audits", "0", "100"
     result = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -84,7 +84,7 @@ async def hits(instance, num_tokens):
     ],
 )
 @pytest.mark.healthy_fleet
-async def test_other_instances_hit_prompts_and_responses(
+async def test_other_instances_hit_the_stored_kv_of_prompts_and_responses(
     deployment, tmp_path, make_model, flags, other_flags, block_tokens, connector
 ):
     deployment.connector = connector
@@ -112,7 +112,7 @@ async def test_other_instances_hit_prompts_and_responses(
 
 
 @pytest.mark.healthy_fleet
-async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
+async def test_stored_kv_of_a_lora_adapter_hits_until_the_adapters_files_change(deployment, tmp_path):
     model = llama(tmp_path / "model")
     prompts = make_prompts("adapter", 2)
     first, second = await start(deployment, model, first="--enable-lora", second="--enable-lora")
@@ -144,7 +144,7 @@ async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
 
 
 @pytest.mark.healthy_fleet
-async def test_image_hits_by_its_content(deployment, tmp_path):
+async def test_stored_kv_of_an_image_prompt_is_keyed_by_the_image_content(deployment, tmp_path):
     model = tiny_blip2(tmp_path)
     flags = "--chat-template-content-format=string"
     first, second = await start(deployment, model, first=flags, second=flags)
@@ -168,7 +168,7 @@ async def test_image_hits_by_its_content(deployment, tmp_path):
         assert (await describe(second, 2))[0] != cold
 
 
-async def test_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
+async def test_mla_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
     """On CPUs, vLLM decodes MLA differently than it prefills, so the KV bytes are compared instead of tokens."""
     model = tiny_deepseek(tmp_path)
     flags = "--attention-backend=CPU_MLA --block-size=16 -tp 2"

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not
 
 
 @pytest.mark.parametrize(("commit", "has_windows"), [(commit, commit != "0a052db") for commit in released.COMMITS])
-async def test_released_and_current_instances_hand_off_both_ways(tmp_path, commit, has_windows):
+async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_ways(tmp_path, commit, has_windows):
     """The first two releases run on vLLM 0.32 at most."""
     model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
     socket = tmp_path / "directory.sock"

@@ -65,7 +65,7 @@ async def fleet(tmp_path_factory):
         yield SimpleNamespace(url=url, routers=routers, instances=instances)
 
 
-async def test_copies_between_current_instances_are_compared_exactly(fleet):
+async def test_verify_compares_transferred_kv_exactly_only_between_instances_of_the_current_release(fleet):
     status, rows, report = await asyncio.to_thread(verify, fleet.url, "--skip=speed,load")
     assert status == 0
     num_moves = 1 if IS_OFFICIAL else 0  # They need vLLM's V2 model runner, and a current destination.
@@ -80,12 +80,12 @@ async def test_copies_between_current_instances_are_compared_exactly(fleet):
         assert "kvferry_stream_failovers_total{" not in (await router.get("/metrics")).text
 
 
-async def test_released_router_is_said_to_compare_no_copies(fleet):
+async def test_verify_reports_that_a_router_of_an_earlier_release_cannot_compare_transferred_kv(fleet):
     status, rows, _ = await asyncio.to_thread(verify, fleet.routers[-1].base_url, select("peer", "move"))
     assert (status, [*rows]) == (0, ["peer"])
     assert all("not compared: copies" in row["detail"] for row in rows["peer"])
 
 
-async def test_flipped_bit_in_a_failover_is_found(fleet):
+async def test_verify_finds_a_flipped_kv_bit_in_a_failover(fleet):
     async with planting(fleet.instances["decode-0"], "bit", position=1):
         assert await asyncio.to_thread(find_faults, fleet.url, "failover") == {("decode-0", 0, LAYER, 1, "hand-off")}

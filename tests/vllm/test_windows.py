@@ -57,7 +57,7 @@ async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
     assert all(handoff.error is None for handoff in crossed)
 
 
-async def test_prompt_is_kept_until_it_is_fetched(engines: Pair) -> None:
+async def test_prefill_keeps_sliding_window_blocks_until_decode_has_fetched_them(engines: Pair) -> None:
     """When it is computed, vLLM gives up what the next token does not attend to, and the last one needs a block of that."""
     draw = random.Random(4)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(128)] for _ in range(8)]
