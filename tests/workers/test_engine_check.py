@@ -46,7 +46,7 @@ def toy_engine(tmp_path, monkeypatch):
     sys.modules.pop("toy_engine", None)
 
 
-def test_every_kind_of_attribute_is_found():
+def test_engine_api_check_finds_modules_classes_attributes_and_parameters():
     paths = [
         "LIMIT",
         "Runner",
@@ -75,7 +75,7 @@ def test_failed_import_logs_its_cause(caplog):
     assert "toy_library" in caplog.text
 
 
-def test_malformed_name_is_an_error():
+def test_malformed_name_of_a_required_engine_api_is_an_error():
     with pytest.raises(ValueError, match="does not have the form"):
         find_missing([Need("toy_engine:Runner:load", "")])
 
@@ -84,12 +84,12 @@ def test_malformed_name_is_an_error():
     ("installed", "num_warnings"),
     [("0.10.2+cpu", 0), ("0.12rc1", 0), ("0.11.0", 1), ("0.100.0", 1), ("1.0.0", 1), ("dev", 1), ("0.1.dev7+gabc", 1)],
 )
-def test_untested_release_runs_with_one_warning(installed, num_warnings, caplog):
+def test_untested_engine_version_runs_with_one_warning(installed, num_warnings, caplog):
     check_engine("Toy", installed, TESTED, PRESENT)
     assert [f"not {installed}" in message for message in caplog.messages] == [True] * num_warnings
 
 
-def test_older_release_needs_the_override(monkeypatch, caplog):
+def test_engine_version_that_is_too_old_runs_only_with_the_override(monkeypatch, caplog):
     with pytest.raises(ConfigError, match="KVFERRY_ALLOW_UNTESTED_ENGINE=1"):
         check_engine("Toy", "0.8.5", TESTED, PRESENT)
     monkeypatch.setenv("KVFERRY_ALLOW_UNTESTED_ENGINE", "1")
@@ -98,7 +98,7 @@ def test_older_release_needs_the_override(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("installed", ["0.10.0", "0.13.0"])
-def test_error_names_all_that_is_missing(installed):
+def test_error_lists_every_missing_engine_api(installed):
     needs = [Need("toy_engine:Runner.reload", "weight updates"), *PRESENT, Need("toy_gone", "adapters")]
     with pytest.raises(ConfigError, match=r"lacks toy_engine:Runner.reload \(weight updates\); toy_gone \(adapters\)"):
         check_engine("Toy", installed, TESTED, needs)

@@ -34,7 +34,7 @@ def list_off():
     return open_journal().list_off()
 
 
-def test_feature_is_off_while_any_running_process_says_so():
+def test_feature_is_off_while_any_running_process_reports_it_as_off():
     open_journal()
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(1, spawn) as server:
@@ -48,7 +48,7 @@ def test_feature_is_off_while_any_running_process_says_so():
         assert server.submit(list_off).result() == list_off() == []
 
 
-def test_feature_reports_of_another_host_arrive_only_as_exported_changes():
+def test_feature_status_of_another_host_changes_only_when_its_exported_reports_are_imported():
     report_off(STORE, "it is lost")
     [outdated] = open_journal().export_changes()
     turned_off, turned_on = subprocess.check_output([sys.executable, "-c", OTHER_ENGINE], text=True).splitlines()
@@ -61,7 +61,7 @@ def test_feature_reports_of_another_host_arrive_only_as_exported_changes():
     assert list_off() == []
 
 
-def test_child_does_not_write_to_a_file_that_has_taken_the_place_of_the_journal(monkeypatch, tmp_path):
+def test_child_does_not_write_feature_reports_to_an_unrelated_file_that_reuses_the_descriptor(monkeypatch, tmp_path):
     monkeypatch.setattr(multiprocessing, "parent_process", object)
     with (tmp_path / "file").open("w") as file:
         monkeypatch.setenv(journal._VARIABLE, f"kvferry-features-0 /proc/self/fd/{file.fileno()}")
@@ -70,14 +70,14 @@ def test_child_does_not_write_to_a_file_that_has_taken_the_place_of_the_journal(
     assert list_off() == [FeatureOff("store", "it is lost")]
 
 
-def test_report_is_logged_once_and_without_credentials(caplog):
+def test_disabled_feature_is_logged_once_and_without_credentials(caplog):
     for _ in range(2):
         report_off(STORE, "it cannot reach redis://user:hunter2@host")
     assert caplog.messages == ["the feature store is off, because it cannot reach redis://***@host"]
     assert "hunter2" not in str(list_off())
 
 
-def test_feature_is_reported_as_off_only_if_the_engine_lacks_a_name_that_it_needs():
+def test_feature_is_reported_as_off_only_if_the_engine_lacks_an_api_that_it_needs():
     assert check_needs(STORE, [Need("json:loads", "")])
     report_on(STORE)
     assert find_journal() is None

@@ -70,12 +70,12 @@ def test_health_fails_while_the_scheduler_is_stuck(run, path):
 
 
 @pytest.mark.parametrize("path", ["/update_weights", "/collective_rpc", "/sleep", "/v1/load_lora_adapter", "/a_new_route"])
-def test_operator_may_block_the_scheduler_through_either_server(run, path):
+def test_health_passes_while_an_admin_call_blocks_the_scheduler(run, path):
     instance = Instance()
     assert not run(instance.list_failures(instance.request(path, 4 * LIMIT)))
 
 
-def test_operator_call_that_waits_for_a_hung_scheduler_does_not_hide_it(run):
+def test_admin_call_that_waits_for_a_hung_scheduler_does_not_hide_the_hang(run):
     instance = Instance()
 
     async def pause_later():

@@ -79,7 +79,7 @@ def test_tiny_models_answer_every_prompt_differently(tmp_path: Path) -> None:
 
 
 @given(st.text())
-def test_tiny_tokenizer_is_one_token_a_byte(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
+def test_tiny_tokenizer_produces_one_token_per_byte(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
     directory = tmp_path_factory.getbasetemp() / "tokenizer"
     if not directory.exists():
         tiny_llama(directory)
@@ -89,7 +89,7 @@ def test_tiny_tokenizer_is_one_token_a_byte(tmp_path_factory: pytest.TempPathFac
     assert tokenizer.decode(ids) == text
 
 
-def test_same_seed_same_weights(tmp_path: Path) -> None:
+def test_tiny_models_with_the_same_seed_have_the_same_weights(tmp_path: Path) -> None:
     first, second, other = (fingerprint(tiny_llama(tmp_path / str(i), seed), F32) for i, seed in enumerate((7, 7, 8)))
     assert first == second
     assert first != other
@@ -217,7 +217,7 @@ def test_config_change_alters_the_matching_fingerprint_fields(
     assert changed_fields(tiny_directory, copy) == fields
 
 
-def test_rope_reads_alike_in_the_old_and_the_new_spelling() -> None:
+def test_old_and_new_rope_config_formats_are_read_alike() -> None:
     scaling = {"factor": 8.0, "low_freq_factor": 1.0}
     new = models.rope_of({"rope_parameters": {"rope_type": "llama3", "rope_theta": 5e5, **scaling}})
     assert models.rope_of({"rope_theta": 5e5, "rope_scaling": {"rope_type": "llama3", **scaling}}) == new
@@ -237,7 +237,7 @@ def test_changing_any_tensor_changes_the_revision(tiny_directory: Path, tmp_path
 
 
 @given(st.integers(0, 1 << 22))
-def test_samples_cover_a_tensor_evenly(length: int) -> None:
+def test_bytes_sampled_for_the_fingerprint_cover_a_tensor_evenly(length: int) -> None:
     offsets = models._sample_offsets(length)
     width = models._SAMPLE_BYTES
     assert offsets[0] == 0
@@ -257,7 +257,9 @@ def sharded(tiny_directory: Path, tmp_path: Path) -> Path:
     return directory
 
 
-def test_sharded_weights_load_and_every_shard_counts(sharded: Path, tiny_directory: Path, tmp_path: Path) -> None:
+def test_sharded_weights_load_and_every_shard_affects_the_fingerprint(
+    sharded: Path, tiny_directory: Path, tmp_path: Path
+) -> None:
     loaded = load_model(resolve_model(str(sharded)), F32, "sdpa", threads=1)
     whole = load_model(tiny_directory, F32, "sdpa", threads=1)
     for ours, theirs in zip(loaded.model.parameters(), whole.model.parameters(), strict=True):
@@ -366,7 +368,7 @@ def test_missing_shard_is_named(sharded: Path) -> None:
 
 
 @pytest.mark.parametrize("index", [{}, {"weight_map": {}}, {"weight_map": []}, {"weight_map": {"a": "../model.safetensors"}}])
-def test_unusable_index_is_refused(sharded: Path, index: dict[str, Any]) -> None:
+def test_unusable_weight_shard_index_is_refused(sharded: Path, index: dict[str, Any]) -> None:
     (sharded / "model.safetensors.index.json").write_text(json.dumps(index))
     refused(sharded, "model.safetensors.index.json names no shards")
 

@@ -77,7 +77,7 @@ def damage(kv, kind, layer, token, head, rng):
 
 
 @pytest.mark.parametrize("seed", range(18))
-def test_damage_is_found_in_exactly_the_loaded_tokens(seed):
+def test_kv_digests_detect_corruption_in_exactly_the_loaded_tokens(seed):
     rng = random.Random(seed)
     num_tokens = 17_000 if seed == 0 else rng.choice([3, 17, 100, 1500])
     sent = draw(seed, num_tokens, rng.choice([10, 16, 66]))
@@ -113,7 +113,7 @@ def test_each_replica_of_a_head_is_checked(rank):
     assert (page.part.rank, page.part.layer, page.part.tensor, page.block) == (rank, f"layer {9 + rank // 4 * 2}", "values", 2)
 
 
-def test_a_row_may_take_each_layer_from_another_replica():
+def test_kv_whose_layers_come_from_different_replicas_of_a_head_is_not_reported_as_corrupt():
     sources = [collect(draw(0, 1), tp=4, by_rank={1: draw(1, 1)})]
     mixed = draw(0, 1)
     mixed[2:, :, 0] = draw(1, 1)[2:, :, 0]
@@ -122,7 +122,7 @@ def test_a_row_may_take_each_layer_from_another_replica():
     assert compare_copy(load(mixed, 0, 1), sources).outcome is Outcome.WRONG
 
 
-def test_copy_is_judged_damaged_only_if_its_source_is_known_for_certain():
+def test_transferred_kv_is_judged_damaged_only_if_its_source_is_known_for_certain():
     copy = load(draw(0), 0, 96, "store")
     first = collect(draw(0))
     other = collect(draw(1))
@@ -138,7 +138,7 @@ def test_copy_is_judged_damaged_only_if_its_source_is_known_for_certain():
     assert compare_copy(retried, [replace(other, transfer_id="first")]).outcome is Outcome.UNTESTED
 
 
-def test_a_partial_comparison_says_what_it_has_left_out():
+def test_partial_kv_comparison_reports_what_it_did_not_compare():
     verdict = compare_copy(load(draw(0), 16, 96, "store"), [collect(draw(0)[:, :64])])
     assert (verdict.outcome, verdict.num_tokens, verdict.gaps) == (Outcome.UNTESTED, 48, ("attention (32 of 80 tokens)",))
 
@@ -176,7 +176,7 @@ def test_audit_reads_a_bounded_amount_per_engine_step_and_never_waits(monkeypatc
     assert not any(job.records or job.is_done for job in running)
 
 
-def test_a_failed_read_ends_only_the_audit():
+def test_failed_kv_read_ends_the_audit_and_nothing_else():
     job = jobs.Job(3, CPU)
     job.digest([replace(describe_layer(0, draw(0)[0]), read=lambda *_: torch.empty(-1))])
     jobs.advance([job])
@@ -184,7 +184,7 @@ def test_a_failed_read_ends_only_the_audit():
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2**32 - 1])
-def test_audit_samples_the_same_blocks_as_released_engines(seed):
+def test_audit_samples_the_same_blocks_as_engines_of_earlier_releases(seed):
     rng = random.Random(seed)
     middle = sorted(range(19, 4984), key=lambda _: rng.random())[:224]
     assert list(choose_blocks(range(3, 5000), seed)[16:-16]) == sorted(middle)

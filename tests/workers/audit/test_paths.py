@@ -16,7 +16,7 @@ _NEEDS_NIXL = pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 i
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP, pytest.param(Path.NIXL, marks=_NEEDS_NIXL)])
-def test_damage_is_located(tmp_path, monkeypatch, run_seed, path):
+def test_audit_locates_kv_corruption_on_each_transport_that_needs_no_rdma(tmp_path, monkeypatch, run_seed, path):
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     is_direct = path is Path.NIXL

@@ -30,7 +30,7 @@ def sketch(kv, num_ranks=1):
     return [Part.decode(json.loads(json.dumps(part.encode()))) for part in parts]
 
 
-def test_projections_preserve_distances():
+def test_projections_of_kv_pages_preserve_their_distances():
     pages = draw(0, 4000, 1, 1001) + 3
     noise = draw(1, 4000, 1, 1001) + 0.5
     estimates = (project(pages + noise) - project(pages))[..., :-1].square().sum(-1) / noise.square().sum(-1)
@@ -54,7 +54,7 @@ def test_one_wrong_page_is_located_across_parallel_sizes(seed):
     assert (verdict.outcome, verdict.num_wrong, page.is_zero) == (Outcome.WRONG, 1, seed % 5 == 0)
 
 
-def test_finding_names_the_first_damaged_page_and_not_those_derived_from_it():
+def test_audit_finding_names_the_first_damaged_page_and_not_those_derived_from_it():
     served = (kv := draw(0)).clone()
     served[0, 5] = served[1, 4] = served[2, 2] = 0
     assert [(page.part.layer, page.block) for page in (judge(sketch(served), [sketch(kv)], 0, n).first for n in (96, 20))] == [
@@ -63,7 +63,7 @@ def test_finding_names_the_first_damaged_page_and_not_those_derived_from_it():
     ]
 
 
-def test_noise_is_not_a_finding():
+def test_numerical_noise_is_not_reported_as_kv_corruption():
     served, first, second = (sketch(draw(0) + 0.3 * draw(seed)) for seed in (1, 2, 3))
     assert judge(served, [first], 0, 96).outcome is Outcome.WRONG
     verdict = judge(served, [first, second], measure_max_error(first, second), 96)
@@ -73,13 +73,13 @@ def test_noise_is_not_a_finding():
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_kv_that_is_not_finite_in_the_recomputation_too_does_not_pass(value):
+def test_audit_is_inconclusive_if_both_served_and_recomputed_kv_are_not_finite(value):
     (kv := draw(0))[1:, 2:] = value
     verdict = judge(sketch(kv), [sketch(kv)], 0, 96)
     assert (verdict.outcome, "NaNs" in verdict.reason) == (Outcome.UNTESTED, True)
 
 
-def test_scaled_latents_are_decoded():
+def test_audit_decodes_scaled_mla_latents():
     tiles = draw(0, 5, 4, 128) * draw(1, 5, 4, 1)
     rope = draw(2, 5, 64).bfloat16()
     scales = tiles.abs().amax(-1, keepdim=True) / 448
@@ -87,7 +87,7 @@ def test_scaled_latents_are_decoded():
     assert torch.allclose(decode_scaled_latent(rows), torch.cat((tiles.flatten(1), rope), 1), rtol=0.07, atol=1e-3)
 
 
-def test_a_long_prompt_is_sampled_with_both_ends():
+def test_audit_sample_of_a_long_prompt_includes_its_start_and_end():
     assert choose_blocks(range(3, 259), 1) == tuple(range(3, 259))
     chosen = choose_blocks(range(3, 5000), 1)
     assert (len(set(chosen)), chosen[0], chosen[-1]) == (256, 3, 4999)
@@ -103,7 +103,7 @@ def test_a_long_prompt_is_sampled_with_both_ends():
         ({"KVFERRY_ADMIN_KEY": "admin", "KVFERRY_AUDIT_KEY": "audit\n"}, "audit"),
     ],
 )
-def test_an_engine_follows_only_orders_that_are_signed_with_its_key(monkeypatch, variables, accepted):
+def test_engine_accepts_only_audit_requests_that_are_signed_with_its_key(monkeypatch, variables, accepted):
     for name in ("KVFERRY_ADMIN_KEY", "KVFERRY_AUDIT_KEY"):
         monkeypatch.setenv(name, variables.get(name, ""))
     order = Order(Action.SKETCH, "id")
@@ -114,7 +114,7 @@ def test_an_engine_follows_only_orders_that_are_signed_with_its_key(monkeypatch,
     assert not any(map(read_order, (None, {}, {PARAM: []}, {PARAM: {"action": "sketch", "id": "id"}}, *changed)))
 
 
-def test_sketches_are_bounded_and_expire():
+def test_kept_audit_results_are_limited_in_number_and_expire():
     now = 0.0
     keeper = Keeper(lambda: now)
     for number in range(40):

@@ -45,7 +45,7 @@ def test_two_doctors_verify_staging_and_nixl_under_mtls(tmp_path):
     assert "Required checks failed: rdma path, vLLM cache, rdma path, SGLang cache." in other.stdout
 
 
-def test_rank_finds_wrong_bytes_inside_and_outside_its_blocks(monkeypatch):
+def test_doctor_rank_finds_wrong_bytes_inside_and_outside_its_blocks(monkeypatch):
     """CPU tensors take the branches of GPU tensors."""
     accelerator = SimpleNamespace(current_accelerator=lambda: "cpu", synchronize=lambda: None)
     monkeypatch.setattr(rank, "_open_gpu", lambda *_: SimpleNamespace(from_numpy=torch.from_numpy, accelerator=accelerator))

@@ -16,7 +16,7 @@ def is_collected(reference):
     return reference() is None
 
 
-def test_dropped_mooncake_store_ends_its_session_and_leaves_its_values(open_mooncake):
+def test_garbage_collected_mooncake_store_ends_its_session_and_keeps_its_values(open_mooncake):
     reader = open_mooncake()
     store = MooncakeDistributedStore()
     assert store.setup() == 0
@@ -31,19 +31,19 @@ def test_dropped_mooncake_store_ends_its_session_and_leaves_its_values(open_moon
     assert reader.get("key") == b"value"
 
 
-def test_dropped_client_frees_its_pool_for_the_next(start_sidecar):
+def test_garbage_collected_client_frees_its_pool_for_the_next_client(start_sidecar):
     path = start_sidecar().path
     kvferry.Client(SPEC, path).put_value("key", b"value")
     assert kvferry.Client(SPEC, path).get_value("key") == b"value"
 
 
-async def test_dropped_async_client_finishes_its_call_first(start_sidecar):
+async def test_unreferenced_async_client_finishes_its_call_first(start_sidecar):
     path = start_sidecar().path
     await kvferry.AsyncClient(SPEC, path).put_value("key", b"value")
     assert await kvferry.AsyncClient(SPEC, path).get_value("key") == b"value"
 
 
-def test_dropped_client_goes_on_serving_its_weights(start_sidecar, connect):
+def test_unreferenced_client_goes_on_serving_its_weights(start_sidecar, connect):
     client = kvferry.Client(address=start_sidecar().path)
     handle = client.publish_weights("v", {"a": np.ones(4)})
     publisher = weakref.ref(client)

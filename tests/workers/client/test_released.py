@@ -32,7 +32,7 @@ with kvferry.Client(spec, address, ranks_per_sidecar=2) as client, kvferry.Clien
 
 @pytest.mark.parametrize("sidecar", ["released", "current"])
 @pytest.mark.parametrize("commit", released.COMMITS[2:])
-def test_released_and_current_clients_share_a_pool(tmp_path, sidecar, commit):
+def test_clients_of_an_earlier_and_the_current_release_share_a_pool(tmp_path, sidecar, commit):
     versions = {"released": released.check_out(tmp_path / "old", commit), "current": ()}
     with ExitStack() as stack:
 
@@ -51,7 +51,7 @@ def test_released_and_current_clients_share_a_pool(tmp_path, sidecar, commit):
 
 
 @pytest.mark.extended
-def test_values_from_a_rollback_outlive_an_earlier_remove_all(tmp_path):
+def test_value_stored_during_a_version_rollback_is_not_deleted_by_an_earlier_remove_all(tmp_path):
     @contextmanager
     def serve(*version):
         folders = f"--socket-dir={tmp_path}/s", f"--disk-dir={tmp_path}/disk"

@@ -52,7 +52,7 @@ def test_fetch_updates_the_tensors_and_the_kv_identity(connect, start_sidecar, p
     assert [(read.path.value, read.blocks) for read in sidecar.status("weights0").reads] == [(path, 9)]  # Tied tensors move once.
 
 
-def test_publisher_keeps_two_versions_and_grows(connect):
+def test_publisher_keeps_the_last_two_weight_versions_and_accepts_larger_weights(connect):
     trainer = connect(None)
     worker = connect(None)
     state = make_state(0)
@@ -69,7 +69,7 @@ def test_publisher_keeps_two_versions_and_grows(connect):
         weights["step"]
 
 
-def test_open_weights_do_not_block_other_operations(connect):
+def test_open_weights_handle_does_not_block_other_fetches_and_publishes(connect):
     trainer = connect(None)
     relay = connect(None, timeout=30)
     worker = connect(None)
@@ -88,7 +88,7 @@ def test_open_weights_do_not_block_other_operations(connect):
             assert_equal(weights, make_state(1))
 
 
-def test_open_weights_stay_intact_after_their_attachment_is_lost(connect):
+def test_open_weights_stay_intact_after_the_sidecar_connection_is_lost(connect):
     client = connect(None, timeout=30)
     client.publish_weights("large", make_state(0, 2400))
     with client.open_weights(connect(None).publish_weights("v1", make_state(1))) as weights:
@@ -113,7 +113,7 @@ async def test_weight_fetchers_relay_to_each_other_and_fall_back_to_another_sour
     assert_equal(state, make_state(1))
 
 
-def test_losing_the_publisher_midway_changes_nothing(connect, start_sidecar, monkeypatch):
+def test_losing_the_publisher_during_a_fetch_leaves_the_weights_unchanged(connect, start_sidecar, monkeypatch):
     origin = start_sidecar()
     sidecar = start_sidecar()
     state = make_state(0)
@@ -135,7 +135,7 @@ def test_losing_the_publisher_midway_changes_nothing(connect, start_sidecar, mon
     wait_until(lambda: not sidecar.status("weights0").holdings)
 
 
-def test_mismatches_are_named_and_change_nothing(connect):
+def test_mismatched_weights_are_reported_and_leave_the_tensors_unchanged(connect):
     client = connect(None)
     state = make_state(0)
     handle = client.publish_weights("v1", make_state(1))
@@ -151,7 +151,7 @@ def test_mismatches_are_named_and_change_nothing(connect):
     assert_equal(state, make_state(0))
 
 
-def test_stream_spans_scattered_blocks():
+def test_byte_stream_reads_and_writes_across_scattered_blocks():
     memory = np.zeros((5, 1 << 20), np.uint8)
     data = np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
     stream = BlockStream(memory.ravel(), [4, 1, 2, 0], 1 << 20)
@@ -160,7 +160,7 @@ def test_stream_spans_scattered_blocks():
     assert np.array_equal(stream.read(100, len(data)), data)
 
 
-async def test_reads_yield_to_kv_transfers_without_starving():
+async def test_weight_reads_yield_to_kv_transfers_without_starving():
     async def read(request, _):
         return request.background
 

@@ -58,7 +58,7 @@ ARRAYS = {
 
 @pytest.mark.parametrize("to_host", [True, False])
 @pytest.mark.parametrize(("on_device", "on_host"), list(product(ARRAYS, repeat=2)))
-def test_copy_changes_exactly_the_named_pages(run_copy, on_device, on_host, to_host):
+def test_copy_changes_exactly_the_requested_pages(run_copy, on_device, on_host, to_host):
     device, host = memory = np.random.default_rng(0).integers(0, 256, (2, 512), np.uint8)
     expected = memory.copy()
     for (offset, stride, size), (host_offset, host_stride, _) in zip(ARRAYS[on_device], ARRAYS[on_host], strict=True):
@@ -76,7 +76,7 @@ def test_copy_changes_exactly_the_named_pages(run_copy, on_device, on_host, to_h
 @pytest.mark.parametrize(
     ("cache", "max_descriptors", "max_kernels"), [("block-major", 206, 0), ("layer-major", 7, 5), ("separate K and V", 7, 5)]
 )
-def test_scattered_segment_needs_few_descriptors(monkeypatch, cache, max_descriptors, max_kernels):
+def test_copy_of_scattered_blocks_needs_few_copy_descriptors(monkeypatch, cache, max_descriptors, max_kernels):
     """128 MiB of Llama-70B at TP8 are 16,320 pages of 8 KiB, or twice as many on SGLang. Pinned chunks split two extents."""
     is_split = cache == "separate K and V"
     num_blocks = 256
@@ -110,7 +110,7 @@ def test_scattered_segment_needs_few_descriptors(monkeypatch, cache, max_descrip
         )
 
 
-def test_arrays_are_measured_once_and_not_kept_alive():
+def test_page_copy_caches_array_geometry_without_keeping_the_arrays_alive():
     device = [torch.zeros(4, 8, dtype=torch.uint8)]
     host = [np.zeros((4, 8), np.uint8)]
     geometry = PageCopy(device, [0], host, [0]).measure()
@@ -157,7 +157,7 @@ def test_doctor_finds_device_faults(kind, failed):
 
 
 @pytest.mark.parametrize("is_lossy", [False, True])
-def test_doctor_checks_and_times_each_method_at_real_page_sizes(monkeypatch, is_lossy):
+def test_doctor_checks_and_times_each_copy_method_at_real_page_sizes(monkeypatch, is_lossy):
     device = open_cuda_device(monkeypatch, swap_blocks_batch)
     emulated = EmulatedDevice((), 0, 0)
     for name in ("bind_thread", "record_event", "pin", "unpin", "export_dma_buf"):
@@ -177,7 +177,7 @@ def test_doctor_passes_exactly_if_there_is_an_accelerator():
     assert all(row.state is CheckState.OK for row in rows if row.needed) == torch.accelerator.is_available()
 
 
-def test_threads_share_a_large_upload_on_the_host():
+def test_large_host_copy_split_between_threads_is_correct():
     device = HostDevice()
     blocks = [6, 0, 3, 2, 5]
     slots = [1, 4, 0, 6, 2]

@@ -101,7 +101,7 @@ def test_ranks_of_any_shape_agree_on_the_test_pattern(order):
     np.testing.assert_array_equal(received, make_pattern(part))
 
 
-def test_the_pattern_tells_layers_and_heads_apart_and_is_finite():
+def test_self_test_pattern_differs_between_layers_and_heads_and_is_finite():
     rows = make_pattern(LAYOUT).reshape(-1, LAYOUT.row_bytes)
     assert len(np.unique(rows, axis=0)) == LAYERS * LAYOUT.size(Axis.HEAD)
     assert rows.all()

@@ -58,7 +58,7 @@ def test_copy_waits_for_earlier_kernels_and_for_its_own_event(copier, device, ca
     assert {*cache[5], *host[2]} == {value}
 
 
-def test_ready_copy_passes_one_that_waits_for_a_kernel(copier, device, cache, host):
+def test_ready_copy_overtakes_one_that_waits_for_a_kernel(copier, device, cache, host):
     earlier = device.record_event()
     earlier.synchronize()
     with device.compute.paused():
@@ -69,7 +69,7 @@ def test_ready_copy_passes_one_that_waits_for_a_kernel(copier, device, cache, ho
     assert host[:, 0].tolist() == [9, 0, 9, 9]
 
 
-async def test_cancelled_task_outlives_its_running_copy(copier, device, cache, host):
+async def test_cancelled_task_ends_only_after_its_running_copy(copier, device, cache, host):
     with device.uploads.paused():
         task = asyncio.create_task(finish_copy(copier.upload(PageCopy([cache], [0], [host], [0]), device.record_event())))
         await asyncio.sleep(0)

@@ -41,7 +41,7 @@ def read_budget(utilization, peak_gib):
     return read_page_table_budget(SimpleNamespace(init_snapshot=snapshot, requested_memory=requested, model_runner=runner))
 
 
-def test_pool_of_eight_mla_ranks_leaves_half_of_vllms_reserve(pin, caplog):
+def test_pinning_stops_with_a_warning_when_page_tables_would_take_half_of_vllms_spare_gpu_memory(pin, caplog):
     assert pin(128) == 128
     assert not caplog.text
     assert pin(8 * 32) == 128
@@ -49,7 +49,7 @@ def test_pool_of_eight_mla_ranks_leaves_half_of_vllms_reserve(pin, caplog):
 
 
 @pytest.mark.parametrize(("num_gib", "peak_gib"), [(256, 1), (1024, 6)])
-def test_advised_utilization_is_the_highest_that_pins_everything(pin, caplog, num_gib, peak_gib):
+def test_advised_gpu_memory_utilization_is_the_highest_that_lets_the_whole_pool_be_pinned(pin, caplog, num_gib, peak_gib):
     assert pin(num_gib, read_budget(1.0, peak_gib)) == 128
     advised = float(re.search(r"--gpu-memory-utilization to (0\.\d+)", caplog.text)[1])
     assert pin(num_gib, read_budget(advised, peak_gib)) == num_gib

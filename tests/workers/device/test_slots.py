@@ -17,7 +17,7 @@ from kvferry.workers.handoff.memory import StagedMemory
 from kvferry.workers.handoff.receiver import Incoming, Receiver
 
 
-def test_pools_that_send_to_each_other_never_deadlock(run_seed):
+def test_staging_pools_that_send_to_each_other_never_deadlock(run_seed):
     """Each receive needs sends from up to three pools, including its own, and prefetches are never released."""
     rng = random.Random(run_seed)
     for _ in range(100):
@@ -53,7 +53,7 @@ def test_pools_that_send_to_each_other_never_deadlock(run_seed):
                 assert len(held) == len(set(held)) == table.num_slots - table.num_free
 
 
-def test_small_leases_do_not_starve_a_large_one():
+def test_small_staging_slot_leases_do_not_starve_a_large_one():
     table = SlotTable(8)
     held = [table.request(Purpose.SEND, 1) for _ in range(8)]
     large = table.request(Purpose.RECEIVE, 2)

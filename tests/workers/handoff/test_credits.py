@@ -14,7 +14,7 @@ def take_all(plan, promised):
 
 
 @pytest.mark.parametrize(("num_blocks", "expected"), [(1, 200), (600, 200), (1500, 500), (9000, 800)])
-def test_long_prompts_get_larger_segments_up_to_the_largest_lease(num_blocks, expected):
+def test_long_prompts_are_loaded_in_larger_segments_up_to_the_staging_lease_limit(num_blocks, expected):
     assert choose_segment(SimpleNamespace(max_blocks=200, max_lease=800), num_blocks) == expected
     assert choose_segment(ArenaMemory(), num_blocks) == 0
 
@@ -32,7 +32,7 @@ def test_blocks_of_each_cache_group_are_requested_as_they_become_available():
 @pytest.mark.parametrize(
     ("num_receivable", "max_credit", "sizes"), [(9, 100, [9]), (8, 100, [4, 5]), (0, 100, [4, 4, 1]), (9, 3, [3, 3, 3])]
 )
-def test_all_available_blocks_are_requested_at_once_if_their_slots_are_free(num_receivable, max_credit, sizes):
+def test_all_available_blocks_are_requested_at_once_if_their_staging_slots_are_free(num_receivable, max_credit, sizes):
     plan = BlockCredits(range(9), (("a:1", Request("r", num_blocks=9, num_missing=(3, 6))),), 4, max_credit)
     taken = list(iter(lambda: plan.take(None, num_receivable), None))
     assert [credit.num_slots for credit in taken] == sizes
@@ -40,7 +40,7 @@ def test_all_available_blocks_are_requested_at_once_if_their_slots_are_free(num_
     assert [credit.sources[0][1].segment_blocks for credit in taken] == [4 * (size > 4) for size in sizes]
 
 
-def test_released_senders_learn_the_number_of_segments_and_redundant_ones_are_called_once():
+def test_each_request_states_the_segment_count_for_older_senders_and_redundant_senders_get_one_request():
     request = Request("r", num_blocks=9, num_missing=(3, 6))
     plan = BlockCredits(range(9), (("a:1", request), ("b:1", Request("r", is_redundant=True))), 4)
     calls = [[(address, each.number, each.num_segments) for address, each in credit.sources] for credit in take_all(plan, None)]

@@ -27,7 +27,7 @@ from tests.workers.mooncake.mooncake_calls import HAS_LEASE, INVALID, NOT_FOUND,
 LAUNCHER = (sys.executable, "-m", "kvferry.workers.mooncake")
 
 
-def test_generated_calls_match_the_model(open_mooncake, run_seed):
+def test_random_calls_give_the_results_of_a_reference_model_of_mooncake(open_mooncake, run_seed):
     store = open_mooncake()
     for seed in range(run_seed, run_seed + 8):
         compare(seed, Model(), store)
@@ -61,7 +61,7 @@ def test_value_can_be_removed_only_after_its_lookup_lease_ends(open_mooncake, mo
     assert store.remove("key") == 0
 
 
-def test_found_value_outlives_later_ones(open_mooncake, start_sidecar):
+def test_value_found_by_is_exist_survives_eviction_by_later_puts(open_mooncake, start_sidecar):
     store = open_mooncake(start_sidecar(eviction="s3fifo"))  # The adaptive policy may keep the plain value too.
     assert (store.put("found", make(100_000)), store.is_exist("found"), store.put("plain", make(100_000))) == (0, 1, 0)
     for number in range(16):
@@ -161,7 +161,7 @@ def test_invalid_settings_are_named(monkeypatch, name, value):
         MooncakeDistributedStore().setup()
 
 
-def test_only_a_launched_command_gets_our_module(start_sidecar, tmp_path):
+def test_mooncake_store_is_replaced_only_in_commands_started_by_the_kvferry_launcher(start_sidecar, tmp_path):
     (real := tmp_path / "mooncake").mkdir()
     for name in ("__init__", "store", "engine"):
         (real / f"{name}.py").write_text("IS_REAL = True")

@@ -47,19 +47,19 @@ def reference(scores: torch.Tensor, params: SamplingParams) -> torch.Tensor:
 
 
 @given(logits(), params)
-def test_the_restricted_distribution_is_that_of_transformers(scores: torch.Tensor, params: SamplingParams) -> None:
+def test_filtered_sampling_distribution_equals_that_of_transformers(scores: torch.Tensor, params: SamplingParams) -> None:
     torch.testing.assert_close(restricted(scores, params).softmax(-1), reference(scores, params).softmax(-1))
 
 
 @given(logits(), params, st.integers(0, 10**6))
-def test_only_tokens_of_the_restricted_distribution_are_drawn(
+def test_tokens_removed_by_the_sampling_filters_are_never_drawn(
     scores: torch.Tensor, params: SamplingParams, position: int
 ) -> None:
     assert reference(scores, params)[sample(scores, params, position).token_id] > -math.inf
 
 
 @pytest.mark.parametrize("restriction", [{}, {"top_k": 4}, {"top_p": 0.6}, {"temperature": 2.0}])
-def test_draws_over_positions_follow_the_distribution(restriction: dict[str, float]) -> None:
+def test_samples_at_many_positions_follow_the_token_distribution(restriction: dict[str, float]) -> None:
     scores = torch.tensor([2.0, 0.0, 1.0, -1.0, 1.5, -50.0])
     params = SamplingParams(**{"temperature": 1.0, "seed": 11, **restriction})  # type: ignore[arg-type]
     draws = 4000
@@ -90,13 +90,15 @@ def test_sampled_token_follows_the_documented_algorithm() -> None:
 
 
 @given(logits())
-def test_greedy_takes_the_first_of_the_most_likely(scores: torch.Tensor) -> None:
+def test_greedy_sampling_breaks_ties_by_the_lowest_token_id(scores: torch.Tensor) -> None:
     values = scores.tolist()
     assert sample(scores, SamplingParams(), 3).token_id == values.index(max(values))
 
 
 @given(logits(), params, st.integers(0, VOCAB + 5))
-def test_logprobs_are_of_the_distribution_before_any_restriction(scores: torch.Tensor, params: SamplingParams, top: int) -> None:
+def test_logprobs_are_of_the_distribution_before_any_sampling_filter(
+    scores: torch.Tensor, params: SamplingParams, top: int
+) -> None:
     with_top = SamplingParams(params.temperature, params.top_p, params.top_k, params.seed, top_logprobs=top)
     token = sample(scores, with_top, 5)
     total = math.log(sum(math.exp(value - 100) for value in scores.tolist())) + 100
@@ -121,7 +123,7 @@ def test_nan_logits_are_an_error(broken: float, temperature: float) -> None:
 
 
 @pytest.mark.parametrize("temperature", [1e-320, 1e-9, 1e300])
-def test_any_temperature_can_be_computed(temperature: float) -> None:
+def test_sampling_works_at_any_temperature(temperature: float) -> None:
     scores = torch.tensor([-60000.0, 60000.0, 59999.0, -math.inf])
     drawn = {sample(scores, SamplingParams(temperature=temperature), position).token_id for position in range(60)}
     assert drawn == ({1} if temperature < 1 else {0, 1, 2})

@@ -40,7 +40,9 @@ many = st.lists(sequences(), max_size=12)
 
 
 @given(many, st.integers(1, 40), st.integers(1, 8))
-def test_a_step_keeps_its_bounds_and_wastes_nothing(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
+def test_step_respects_its_token_and_sequence_limits_and_leaves_no_usable_budget(
+    of: list[Sequence], chunk_tokens: int, max_sequences: int
+) -> None:
     slices = plan_step(of, chunk_tokens, max_sequences)
     running = [one for one in of if one.state is State.RUNNING]
     used = sum(slice_.tokens for slice_ in slices)
@@ -66,7 +68,9 @@ def test_decode_is_scheduled_first_and_the_rest_by_arrival(of: list[Sequence], c
 
 
 @given(many, st.integers(1, 40), st.integers(1, 8))
-def test_has_room_predicts_a_place_in_the_next_step(of: list[Sequence], chunk_tokens: int, max_sequences: int) -> None:
+def test_has_room_predicts_whether_a_new_sequence_is_scheduled_in_the_next_step(
+    of: list[Sequence], chunk_tokens: int, max_sequences: int
+) -> None:
     newcomer = sequence(Stage.PREFILL, 30, 0)
     plan = plan_step([*of, newcomer], chunk_tokens, max_sequences)
     assert has_room(of, chunk_tokens, max_sequences) == any(slice_.sequence is newcomer for slice_ in plan)
@@ -78,7 +82,7 @@ def test_youngest_decoding_sequence_is_preempted(of: list[Sequence]) -> None:
     assert victim(of) is (decoding[-1] if decoding else None)
 
 
-def test_a_prompt_is_computed_beside_generation() -> None:
+def test_prefill_and_decode_are_scheduled_in_the_same_step() -> None:
     prompt = sequence(Stage.PREFILL, 50, 10)
     one = sequence(Stage.DECODE, 9, 8)
     other = sequence(Stage.DECODE, 5, 4)

@@ -134,7 +134,7 @@ def _work() -> PrefillWork:
     return PrefillWork(REQUEST, Namespace(""), (1, 2, 3), SamplingParams(), ticket)
 
 
-async def test_tokens_of_another_model_are_not_computed() -> None:
+async def test_prefill_request_with_another_models_fingerprint_is_refused() -> None:
     """A router may send them that has not heard of a new worker at an old address."""
     service, _, _ = _service()
     call: Any = Call()
@@ -142,7 +142,7 @@ async def test_tokens_of_another_model_are_not_computed() -> None:
         await anext(service.prefill(replace(_work(), fingerprint=Fingerprint("m", "old", "float32")), call))
 
 
-async def test_a_caller_that_leaves_while_the_call_ends_leaves_no_blocks_held() -> None:
+async def test_cancellation_while_a_call_is_finishing_leaks_no_blocks() -> None:
     service, engine, attachment = _service()
     call: Any = Call()
     answers: Any = service.prefill(_work(), call)
@@ -154,7 +154,7 @@ async def test_a_caller_that_leaves_while_the_call_ends_leaves_no_blocks_held() 
     assert engine.cancelled == ["r/prefill"]
 
 
-async def test_blocks_of_an_unadopted_grant_are_released_even_if_the_caller_leaves() -> None:
+async def test_blocks_reserved_for_a_decode_that_never_starts_are_freed_even_if_the_call_is_cancelled() -> None:
     service, _, attachment = _service()
     call: Any = Call()
     work = DecodeWork(REQUEST, Namespace(""), (1, 2, 3), 2, SamplingParams(), GrantId(1), Epoch(1))
@@ -206,7 +206,7 @@ async def test_engine_thread_announces_pages_while_the_event_loop_is_busy() -> N
 
 
 @pytest.mark.parametrize("room", range(4))
-async def test_full_doorbell_fails_its_hand_off_and_not_the_engine(room: int) -> None:
+async def test_full_notification_ring_fails_its_hand_off_and_not_the_engine(room: int) -> None:
     service, engine, attachment = _service(PagesEngine())
     attachment.doorbell.room = room
     attachment.go.set()

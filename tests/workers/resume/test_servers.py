@@ -104,7 +104,7 @@ async def is_pending(task):
     return not task.done()
 
 
-async def test_queries_reach_the_server_that_has_the_request(instance):
+async def test_queries_reach_the_api_server_that_has_the_request(instance):
     asked, _, owner = instance
     async with owner.running({ACTION_HEADER: "record 7"}):
         assert (await asked.query("snapshot 8")).status_code == 404
@@ -117,7 +117,7 @@ async def test_queries_reach_the_server_that_has_the_request(instance):
         assert owner.withdrawn.is_set()
 
 
-def test_servers_find_each_other_on_the_engines_event_loop():
+def test_api_servers_find_each_other_on_the_engines_event_loop():
     async def greet(name):
         return f"hello, {name}"
 
@@ -135,7 +135,7 @@ def test_servers_find_each_other_on_the_engines_event_loop():
 
 
 @pytest.mark.parametrize("strict_end", [0, 1], ids=["one end", "the other"])
-async def test_either_end_refuses_another_user(instance, monkeypatch, strict_end):
+async def test_api_servers_refuse_connections_to_and_from_another_unix_user(instance, monkeypatch, strict_end):
     asked, _, owner = instance
     asked.group.peers = asked.group.peers[1:2]
     users = [os.geteuid()] * 2
@@ -148,7 +148,7 @@ async def test_either_end_refuses_another_user(instance, monkeypatch, strict_end
 
 
 @pytest.mark.parametrize("headers", [{ACTION_HEADER: "record 7"}, {"via": "1.1 gateway, 1.1 kvferry"}], ids=["trail", "no trail"])
-async def test_instance_stays_for_any_servers_request_and_then_for_handoffs(instance, headers):
+async def test_shutdown_waits_for_requests_on_every_api_server_and_then_for_pending_handoffs(instance, headers):
     signalled, _, busy = instance
     fetched = asyncio.Event()
 
@@ -166,13 +166,13 @@ async def test_instance_stays_for_any_servers_request_and_then_for_handoffs(inst
     await leaving
 
 
-async def test_direct_clients_do_not_keep_the_instance_up(instance):
+async def test_requests_that_bypass_the_router_do_not_delay_shutdown(instance):
     async with instance[1].running({}), asyncio.timeout(20):
         await asyncio.to_thread(instance[0].middleware.wait_for_moves)
         assert await instance[1].is_leaving()
 
 
-async def test_server_that_does_not_respond_counts_as_busy(instance, monkeypatch):
+async def test_shutdown_waits_for_an_api_server_that_does_not_respond(instance, monkeypatch):
     monkeypatch.setattr(servers, "_CALL_SECONDS", 0.01)
     instance[0].group.peers = [hang]
     leaving = asyncio.create_task(instance[0].middleware.departure.wait())
@@ -181,7 +181,7 @@ async def test_server_that_does_not_respond_counts_as_busy(instance, monkeypatch
     await leaving
 
 
-async def test_abort_reaches_each_server_once(instance):
+async def test_abort_reaches_each_api_server_once(instance):
     await instance[1].http.post("/inference/v1/abort_requests", content=b"ids")
     assert [server.served for server in instance] == [[b"ids"]] * 3
 
@@ -196,13 +196,13 @@ async def test_abort_reaches_each_server_once(instance):
         ("/v1/responses", b'{"previous_response_id": "\xff', 0),
     ],
 )
-async def test_stored_response_is_served_where_it_is(instance, path, body, serving):
+async def test_request_for_a_stored_response_is_served_by_the_api_server_that_has_it(instance, path, body, serving):
     instance[2].responses.add("resp_1")
     assert (await instance[0].http.post(path, content=body)).content == body
     assert [number for number, server in enumerate(instance) if server.served] == [serving]
 
 
-async def test_owner_notices_that_the_client_of_a_relayed_request_has_left(instance):
+async def test_api_server_notices_a_client_disconnect_on_a_request_that_another_server_relayed(instance):
     asked, _, owner = instance
     owner.responses.add("endless")
     request = asyncio.create_task(asked.http.get("/v1/responses/endless"))

@@ -92,7 +92,7 @@ async def reason_in_secret(scope, receive, send):
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
-async def test_silent_events_reach_only_the_trail_of_a_router_that_accepts_them(is_accepted):
+async def test_hidden_tokens_are_recorded_only_by_a_router_that_opts_in_and_never_reach_the_client(is_accepted):
     trail = Trail("a")
     transport = httpx.ASGITransport(ResumeMiddleware(reason_in_secret, Adapter()))
     headers = {name: value for name, value in trail.get_headers().items() if is_accepted or name == ACTION_HEADER}
@@ -106,7 +106,7 @@ async def test_silent_events_reach_only_the_trail_of_a_router_that_accepts_them(
 
 
 @pytest.mark.parametrize("num_before_offer", [2, 4])
-async def test_trail_gets_the_hidden_tokens_of_a_suspended_request(num_before_offer):
+async def test_routers_resume_record_gets_the_hidden_tokens_of_a_suspended_request(num_before_offer):
     trail = Trail("a")
     stream = Stream(Action.RECORD)
 
@@ -124,7 +124,7 @@ async def test_trail_gets_the_hidden_tokens_of_a_suspended_request(num_before_of
     assert trail.read_last().num_output_tokens == 4
 
 
-def test_stream_that_a_proxy_ends_after_silent_events_is_not_whole():
+def test_stream_that_a_proxy_ends_after_only_hidden_token_events_is_detected_as_truncated():
     detector = EndDetector("/v1/chat/completions")
     detector.check(SILENT_HEAD + b"}\n\n" + DONE)
     assert not detector.is_whole
@@ -140,7 +140,7 @@ def test_stream_that_a_proxy_ends_after_silent_events_is_not_whole():
         *(("resume a", trail, 400, None) for trail in (None, 3, "[", '[0,1,1,[[["7"]]]]')),
     ],
 )
-async def test_middleware_takes_output_only_with_the_routers_header(action, trail, status, tokens):
+async def test_middleware_accepts_earlier_output_only_with_the_routers_resume_header(action, trail, status, tokens):
     transport = httpx.ASGITransport(ResumeMiddleware(report_earlier_output, Adapter()))
     async with httpx.AsyncClient(transport=transport, base_url="http://engine") as http:
         assert (await http.get("/health")).headers[FEATURES_HEADER] == "resume"

@@ -22,7 +22,7 @@ from kvferry.workers.session.attachment import Attachment, keep_attached
 from tests.support.daemons import Daemon, all_free, directory_server, eventually, worker_info
 
 
-async def test_broken_doorbell_ends_one_attachment_and_the_worker_attaches_again(tmp_path: FilePath) -> None:
+async def test_worker_reconnects_to_its_sidecar_after_their_notification_channel_breaks(tmp_path: FilePath) -> None:
     attachments = asyncio.Queue[Attachment]()
     lost = asyncio.Queue[PeerUnavailableError]()
     async with directory_server(tmp_path / "d") as directory:
@@ -74,7 +74,7 @@ async def test_keys_that_the_directory_would_refuse_are_not_stored(tmp_path: Fil
             await daemon.close()
 
 
-async def test_sidecar_that_times_out_loses_its_worker_and_nothing_stays_held(
+async def test_worker_reconnects_after_a_sidecar_timeout_and_leaks_no_blocks(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attachments: list[Attachment] = []

@@ -26,7 +26,7 @@ def configure(options, engine=ENGINE, environ=ROUTER, socket_dir="/run/a"):
     return parse(DaemonConfig, list(flags), environ, prog="kvferry daemon")
 
 
-def test_defaults_follow_the_engine():
+def test_sidecar_defaults_are_derived_from_the_engines_address_and_role():
     config = configure({})
     assert (config.listen, config.data_listen) == ("10.0.0.7:0", "10.0.0.7:0")
     assert (config.role, config.engine_url, config.directory) == (Role.PREFILL, "8100", "router:7000")
@@ -42,7 +42,7 @@ def test_settings_override_variables_and_files_which_override_defaults(tmp_path)
     assert (config.pool_bytes, config.grow_pool) == (2 << 20, False)
 
 
-def test_wildcard_is_advertised_as_the_engines_address():
+def test_wildcard_listen_address_is_advertised_as_the_engines_address():
     config = configure({"listen": "0.0.0.0:7100"})
     assert (config.advertise, config.data_listen, config.data_advertise) == ("10.0.0.7:0", "0.0.0.0:0", "10.0.0.7:0")
 
@@ -59,14 +59,14 @@ def test_engine_without_a_server_is_not_announced_at_the_default_port():
     assert configure({"role": "decode"}, EngineFacts("10.0.0.7")).engine_url == "none"
 
 
-def test_further_sidecar_of_an_engine_has_its_own_name_and_announces_nothing():
+def test_additional_sidecar_of_an_engine_has_its_own_name_and_does_not_announce_the_engine():
     config = configure(
         {"node": "big", "role": "decode"}, EngineFacts("10.0.0.8", suffix="r8"), ROUTER | {"KVFERRY_ENGINE_URL": "81"}
     )
     assert (config.node, config.role, config.engine_url) == ("big-r8", None, "")
 
 
-def test_password_in_a_setting_is_pointed_out_but_not_repeated(caplog):
+def test_password_in_a_setting_causes_a_warning_that_does_not_print_it(caplog):
     options = settings_of({"sidecar": {"directory": "redis://:hunter2@redis:6379"}})
     configure(options.sidecar)
     assert "KVFERRY_DIRECTORY" in caplog.text
@@ -106,7 +106,7 @@ def test_socket_dir_is_temporary_unless_it_is_given():
         ("/lib/dynamo/vllm/__main__.py --model m", None),
     ],
 )
-def test_api_server_is_read_from_the_command_line(command, server):
+def test_api_server_address_is_read_from_the_command_line(command, server):
     assert find_api_server(command.split(), dp_index=6) == server
 
 

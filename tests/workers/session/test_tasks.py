@@ -27,7 +27,7 @@ async def test_close_also_cancels_the_cleanup_that_a_cancelled_task_waits_for():
     assert cleanups[0].cancelled()
 
 
-async def test_copies_stop_before_a_timeout_ends_the_session(monkeypatch):
+async def test_sidecar_call_timeout_stops_copies_before_it_closes_the_connection(monkeypatch):
     events = []
 
     async def time_out(*_):

@@ -6,7 +6,7 @@ from kvferry.workers.sglang.compat import needs
 PACKAGE = Path(needs.__file__).parents[1]
 
 
-def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
+def test_sglang_is_imported_only_in_the_compat_package_and_only_by_names_that_the_api_check_covers():
     groups = [group for group in vars(needs).values() if isinstance(group, tuple) and group is not needs.TESTED]
     checked = [need.name for group in groups for need in group]
     imports = [

@@ -32,7 +32,7 @@ def serve_states(cache, tokens, table, **options):
 
 
 @pytest.mark.parametrize(("damaged", "tensor"), [(None, None), (0, "state 0"), (-1, "state 1")])
-def test_a_received_state_is_compared_before_a_step_with_drafts_overwrites_it(damaged, tensor):
+def test_received_recurrent_state_is_audited_before_a_speculative_step_overwrites_it(damaged, tensor):
     received = draw(1)
     received[5] = draw(0)[2]
     if tensor:
@@ -43,7 +43,7 @@ def test_a_received_state_is_compared_before_a_step_with_drafts_overwrites_it(da
     assert (verdict.first and verdict.first.part.tensor) == tensor
 
 
-def test_state_sketch_under_speculation_equals_that_of_a_plain_prefill():
+def test_audit_summary_of_a_recurrent_state_is_the_same_with_and_without_speculation():
     """The drafts reach into the next block, so vLLM moves the running state there."""
     drafted = draw(1)
     drafted[6] = draw(0)[2]
@@ -59,7 +59,7 @@ def start_dense(**options):
     return engine
 
 
-def test_a_released_router_gets_the_whole_sketch_with_its_first_request():
+def test_router_of_an_earlier_release_gets_the_whole_audit_result_in_one_reply():
     reply = start_dense(version=1).reply(version=1)
     sketch = Sketch.decode(reply)
     assert (len(sketch.parts), sketch.tokens, sketch.digests) == (40, tuple(PROMPT), ())
@@ -69,7 +69,7 @@ def test_a_released_router_gets_the_whole_sketch_with_its_first_request():
     assert len(join_replies([{name: reply[name] for name in released}]).parts) == 40
 
 
-def test_blocks_are_held_until_they_are_read_or_the_cache_is_reset():
+def test_audited_blocks_stay_reserved_until_they_are_read_or_the_prefix_cache_is_reset():
     engine = start_dense()
     assert [block.ref_cnt for block in engine.pool.blocks] == [0, 1, 0, 1]
     assert engine.pool.reset_prefix_cache()
@@ -79,7 +79,7 @@ def test_blocks_are_held_until_they_are_read_or_the_cache_is_reset():
     assert "was reset" in engine.collect().obstacle
 
 
-def test_the_hash_function_does_not_change():
+def test_audit_digests_of_known_kv_equal_their_recorded_values():
     engine = AuditedEngine([(FullAttentionSpec(block_size=16), [torch.arange(256.0).view(2, 1, 16, 8)])])
     engine.serve([1, 2], [[1]])
     assert engine.collect().digests[0].by_row.tolist() == [[235072458], [4117516295]]

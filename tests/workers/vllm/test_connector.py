@@ -52,7 +52,7 @@ def test_layout_matches_where_vllm_stores_each_page(
     assert layout.strides[Axis.TENSOR] == shape[2] * layout.row_bytes
 
 
-def test_a_latent_has_one_tensor() -> None:
+def test_mla_layout_has_one_tensor_instead_of_keys_and_values() -> None:
     as_numpy = views(2, (3, 1, 16, 576), blocks_outermost=False)
     as_vllm = [replace(view, strides=(view.strides[0], 2304, 2304, 4)) for view in as_numpy]
     layout = layout_of([as_vllm], DType.FLOAT32, latent=True)
@@ -108,7 +108,7 @@ def test_concurrent_dispatch_uses_one_transfer_id_for_both_engines() -> None:
     assert source.name == get_transfer_id(params | {"do_remote_decode": True}, R) == "x"
 
 
-def test_a_model_may_be_named_as_on_the_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hugging_face_model_name_resolves_to_its_cached_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
     cached = tmp_path / "models--Qwen--Qwen3-0.6B"
     commit = "c1899de289a04d12100db370d81485cdf75e47ca"

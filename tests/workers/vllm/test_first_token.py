@@ -15,7 +15,7 @@ SOURCE = [3, 9, 4, 5]
 TARGET = [20, 11, 12, 7]
 
 
-def test_only_a_token_of_the_vocabulary_is_accepted():
+def test_first_token_from_prefill_is_accepted_only_if_it_is_in_the_vocabulary():
     assert decode(msgspec.msgpack.encode({"token": 9, "settings": "s", "of a later release": 1}), 10) == Sampled(9, "s")
     invalid = [NO_TOKEN, b"\xc1", encode(Sampled(1, "~")).replace(b"~", b"\xff"), encode(Sampled(1, "s"))[:-1]]
     invalid += [encode(Sampled(token, "s")) for token in (-1, 10, True, 1.0, "1")]
@@ -25,7 +25,7 @@ def test_only_a_token_of_the_vocabulary_is_accepted():
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS)
-async def test_kv_arrives_through_a_released_sidecar(tmp_path, commit):
+async def test_handoff_with_a_first_token_delivers_its_kv_through_a_sidecar_of_an_earlier_release(tmp_path, commit):
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         ranks = []

@@ -71,7 +71,7 @@ def copy(packed, pool, slots, *, to_host):
 
 
 @given(shardings(), shardings(), st.integers(1, NUM_BLOCKS), st.integers(1, NUM_SLOTS))
-def test_every_rank_gets_its_shards_and_every_source_is_released(ours, theirs, num_positions, max_slots):
+def test_every_decode_rank_gets_its_kv_shards_and_every_prefill_rank_can_free_its_blocks(ours, theirs, num_positions, max_slots):
     sources = [Rank(theirs, rank, num_positions) for rank in range(theirs.num_ranks)]
     calls = []
     for rank in range(ours.num_ranks):
@@ -123,7 +123,7 @@ def test_descriptions_of_packed_kv_survive_serialization():
     assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request
 
 
-def test_the_sharding_reaches_a_concurrently_dispatched_decode_request():
+def test_prefill_instances_sharding_reaches_a_concurrently_dispatched_decode_request():
     sharding = Sharding(2, 1, 1, 2, (0, 0, 0))
     params = build_response_params(Source("engine", ("host:1",) * 2, "r", sharding=sharding), [])
     overlap = Overlap()

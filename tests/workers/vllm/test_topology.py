@@ -27,7 +27,7 @@ def make_layout(num_heads, rank, size):
 
 
 @pytest.mark.parametrize("num_heads", [1, 2, 8])
-def test_routes_fetch_each_head_once_and_release_every_source(num_heads):
+def test_decode_ranks_fetch_each_head_once_and_contact_every_prefill_rank_so_that_it_frees_its_blocks(num_heads):
     for ours, theirs, our_stages, their_stages in product((1, 2, 4, 8), (1, 2, 4, 8), (1, 2), (1, 3)):
         readers = defaultdict(list)
         for stage, rank in product(range(our_stages), range(ours)):
@@ -48,12 +48,12 @@ def test_routes_fetch_each_head_once_and_release_every_source(num_heads):
         assert all(calls == [(index, len(calls)) for index in range(len(calls))] for calls in readers.values())
 
 
-def test_indivisible_heads_name_the_flag():
+def test_error_for_a_head_count_that_cannot_be_sharded_names_the_flag_to_change():
     with pytest.raises(LayoutMismatchError, match="--tensor-parallel-size"):
         plan_routes(Routes(2, 3, 1), 0, 0, 1, 1)
 
 
-def test_params_carry_pipeline_size_and_data_parallel_rank():
+def test_transfer_params_carry_pipeline_size_and_data_parallel_rank():
     assert source_of(build_response_params(SOURCE, [])) == SOURCE
 
 
@@ -63,7 +63,7 @@ def test_invalid_topology_params_are_rejected(wrong):
         source_of(build_response_params(SOURCE, []) | wrong)
 
 
-def test_router_predicts_pipelines_but_not_data_parallel_ranks():
+def test_router_predicts_transfer_params_for_pipeline_parallel_but_not_for_data_parallel_prefill():
     overlap = Overlap()
     for _ in range(5):
         overlap.note_response("dp", build_response_params(SOURCE, []))

@@ -85,7 +85,7 @@ def test_receiver_that_leaves_between_two_segments_fails_its_sender_at_once(conn
     assert [record.error.reason for record in sidecars[0].status().handoffs] == [Reason.CANCELLED]
 
 
-def test_a_refusal_is_recorded_by_the_sending_sidecar(connect, start_sidecar):
+def test_refused_handoff_is_recorded_by_the_sending_sidecar(connect, start_sidecar):
     sidecars, sender, receiver = connect_pair(connect, start_sidecar)
     outgoing = sender.send("r", 3)
     assert "num_blocks" in str(receiver.receive("r", range(2), sender.address).future.exception(20))

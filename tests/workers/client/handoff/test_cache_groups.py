@@ -82,7 +82,7 @@ def list_seeds(num_fast):
 
 
 @pytest.mark.parametrize("seed", list_seeds(8))
-def test_generated_groups_arrive_whole_and_touch_nothing_else(connect, start_sidecar, monkeypatch, seed):
+def test_random_cache_groups_are_handed_off_completely_without_changing_other_blocks(connect, start_sidecar, monkeypatch, seed):
     rng = random.Random(seed)
     if rng.random() < 0.3:
         monkeypatch.setattr(transfer, "open_device", lambda _: EmulatedDevice())
@@ -91,7 +91,7 @@ def test_generated_groups_arrive_whole_and_touch_nothing_else(connect, start_sid
 
 @pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
 @pytest.mark.parametrize("seed", list_seeds(4))
-def test_generated_groups_take_a_direct_path(connect, start_sidecar, seed):
+def test_random_cache_groups_are_handed_off_without_host_staging(connect, start_sidecar, seed):
     for load, num_direct, num_sectioned in hand_off_generated(connect, start_sidecar, random.Random(seed), [1, 2], "nixl"):
         by_path = [sum(each.bytes for each in load.result() if (each.path is Path.NIXL) == is_nixl) for is_nixl in (True, False)]
         assert num_direct <= by_path[0] <= num_direct + num_sectioned
@@ -180,7 +180,7 @@ def test_unequal_block_counts_fail_the_receive(connect, is_window, num_sent, num
 
 
 @pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
-def test_a_group_that_no_direct_path_takes_is_staged_alone(connect):
+def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(connect):
     def make_interleaved(value):
         memory = np.full((3, 8, 64), value, np.uint8)  # The first group's arrays enclose that of the second.
         return memory, [CacheGroup([CacheArray(each, is_replicated=True) for each in memory[first::2]]) for first in (0, 1)]
@@ -218,7 +218,7 @@ def test_block_counts_are_checked_against_every_pipeline_stage(connect):
         receiver.receive("r", [0], [each.address for each in senders], other_blocks=[[0]]).result()
 
 
-def test_other_shapes_and_unknown_shardings_are_refused(connect):
+def test_cache_groups_with_mismatched_shapes_or_unknown_shardings_are_refused(connect):
     sender = connect().register(make_groups())
     halves = replace(SPEC, tp_size=2)
     for name, spec, groups in (

@@ -105,7 +105,7 @@ def assert_held(incoming, cause):
 
 
 @pytest.mark.parametrize(("theirs", "ours"), list(zip(LAYOUTS, [*list(LAYOUTS)[1:], "whole"], strict=True)))
-def test_bytes_are_equal_between_layouts(rig, theirs, ours):
+def test_nixl_handoff_between_different_cache_layouts_delivers_equal_bytes(rig, theirs, ours):
     address = rig.add_source(layout=theirs)
     target = LAYOUTS[ours](np.zeros_like(SOURCE))
     cache = rig.connect().register(target, device_path=DevicePath.NIXL)
@@ -118,7 +118,7 @@ def test_bytes_are_equal_between_layouts(rig, theirs, ours):
     assert np.array_equal(np.array(target), expected)
 
 
-def test_latent_in_torch_tensors_takes_the_direct_path(rig):
+def test_mla_latent_in_torch_tensors_takes_the_direct_path(rig):
     spec = replace(SPEC, heads=1, latent=True)
     kv = SOURCE[:, :1, :, :, :1].copy()
     target = [[torch.zeros(kv.shape[2:])] for _ in kv]
@@ -144,7 +144,7 @@ def test_unequal_tensor_parallel_sizes_take_the_direct_path(rig):
     assert np.array_equal(target, SOURCE)
 
 
-def test_chunks_move_before_the_last_is_written(rig):
+def test_early_kv_chunks_are_transferred_before_the_last_is_written(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     incoming = cache.receive("r", [2, 0, 1], address)
@@ -170,7 +170,7 @@ def test_handoff_is_staged_if_layers_have_different_block_ids(rig):
     assert all(np.array_equal(target[layer, :, [5, 6]], SOURCE[layer, :, [layer, layer + 10]]) for layer in range(3))
 
 
-def test_one_receive_can_ask_to_be_staged(rig):
+def test_single_receive_can_opt_into_host_staging(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     rig.source.offer(address, "r", range(24))
@@ -180,7 +180,7 @@ def test_one_receive_can_ask_to_be_staged(rig):
 
 
 @pytest.mark.parametrize("why", ["does not offer it", "bytes of the test pattern were wrong"])
-def test_unusable_path_is_staged_with_auto_and_refused_if_required(rig, why, caplog):
+def test_unusable_direct_transport_falls_back_to_staging_with_auto_and_fails_if_required(rig, why, caplog):
     address = rig.add_source(device_path="nixl" if "pattern" in why else "staged")
     if "pattern" in why:
         rig.source.spoil_pattern(address)
@@ -201,7 +201,7 @@ def test_required_rdma_is_refused_when_the_cache_is_registered(rig):
 
 
 @pytest.mark.parametrize("device_path", ["auto", "nixl"])
-def test_unreachable_source_is_not_blamed_on_the_path(rig, device_path, caplog):
+def test_unreachable_source_does_not_count_as_a_failure_of_the_direct_transport(rig, device_path, caplog):
     address = rig.add_source()
     (cache, _) = rig.add_receiver(device_path)
     with socket.socket() as closed:
@@ -261,7 +261,7 @@ async def test_cancelled_await_does_not_wait_for_the_frozen_source(rig):
 
 
 @pytest.mark.parametrize(("num_held", "path"), [(2, Path.NIXL), (3, None)])
-def test_receives_are_staged_once_an_eighth_of_the_cache_is_held(rig, num_held, path):
+def test_receives_use_host_staging_once_stalled_reads_reserve_an_eighth_of_the_cache(rig, num_held, path):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     healthy = rig.connect().register(SOURCE.copy(), device_path="nixl")
@@ -302,7 +302,7 @@ def test_reader_fails_if_the_source_reuses_its_blocks_during_the_read(rig, monke
     assert isinstance(incoming.future.exception(30), errors.PeerError)
 
 
-def test_close_does_not_wait_for_a_hold_and_keeps_the_cache_until_it_ends(rig):
+def test_close_returns_during_a_stalled_read_and_keeps_the_cache_alive_until_the_read_ends(rig):
     client = rig.connect()
     target = np.zeros_like(SOURCE)
     cache = client.register(target, device_path="nixl")
@@ -321,7 +321,7 @@ def test_close_does_not_wait_for_a_hold_and_keeps_the_cache_until_it_ends(rig):
     wait_until(lambda: gc.collect() >= 0 and memory() is None)
 
 
-def test_hold_outlasts_the_sidecars_and_handoffs_resume_with_their_successors(rig):
+def test_stalled_read_stays_pending_across_sidecar_restarts_and_new_handoffs_then_work(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])
@@ -338,7 +338,7 @@ def test_hold_outlasts_the_sidecars_and_handoffs_resume_with_their_successors(ri
     assert np.array_equal(target, SOURCE)
 
 
-def test_memory_can_be_registered_again(rig):
+def test_nixl_handoffs_work_after_cache_memory_is_unregistered_and_registered_again(rig):
     sender = rig.connect().register(SOURCE.copy(), device_path="nixl")
     (cache, target) = rig.add_receiver()
     for number, each in enumerate((cache, sender, cache)):
@@ -355,7 +355,7 @@ def test_memory_can_be_registered_again(rig):
 
 
 @pytest.mark.parametrize("moment", ["before", "meanwhile"])
-def test_receive_waits_while_its_source_has_no_memory(rig, moment):
+def test_receive_waits_while_the_senders_memory_is_unregistered(rig, moment):
     sender = rig.connect().register(SOURCE.copy(), device_path="nixl")
     (cache, target) = rig.add_receiver()
     outgoing = sender.send("first", 1)
@@ -398,7 +398,7 @@ while not any(each._posted for each in cache._session._direct.reader._sources.va
 """
 
 
-def test_forked_child_leaves_nixl_alone_and_exit_does_not_wait_for_a_hold(rig):
+def test_fork_does_not_disturb_nixl_and_exit_does_not_wait_for_a_stalled_read(rig):
     address = rig.add_source()
     for name in "before", "after", "stalled":
         rig.source.offer(address, name, [0])

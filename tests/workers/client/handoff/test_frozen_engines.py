@@ -36,7 +36,7 @@ sys.stdin.read()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [signal.SIGCONT, signal.SIGKILL])
-def test_replacement_waits_until_a_frozen_engine_has_left_the_pool(connect, start_sidecar, ending):
+def test_replacement_engine_waits_until_a_frozen_engine_has_detached_from_the_pool(connect, start_sidecar, ending):
     sidecar = start_sidecar()
     source = random_kv(8, 4, seed=1)
     command = sys.executable, "-c", FREEZING_ENGINE, str(sidecar.path)

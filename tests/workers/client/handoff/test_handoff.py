@@ -33,7 +33,7 @@ def assert_slots_returned(*caches):
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
-def test_chunks_move_before_the_last_is_written(connect, start_sidecar, target, path):
+def test_early_kv_chunks_are_transferred_before_the_last_is_written(connect, start_sidecar, target, path):
     sidecar = start_sidecar(path=path)
     sender = connect(sidecar=sidecar).register([(k.clone(), v.clone()) for k, v in torch.from_numpy(SOURCE)])
     receiver = connect(sidecar=start_sidecar(verify="full")).register(target)
@@ -62,7 +62,7 @@ def test_layers_may_be_written_from_different_blocks(pair, target):
     assert all(np.array_equal(target[layer, :, [5, 6]], SOURCE[layer, :, [layer, layer + 10]]) for layer in range(3))
 
 
-def test_small_staging_pools_do_not_deadlock_in_reverse_order(connect, target):
+def test_small_staging_pools_do_not_deadlock_when_handoffs_are_sent_in_reverse_order(connect, target):
     sender = connect().register(SOURCE, staging_bytes=8 * BLOCK_BYTES)
     receiver = connect().register(target, staging_bytes=12 * BLOCK_BYTES)
     blocks = dict(zip("abcd", np.arange(24).reshape(4, 6), strict=True))
@@ -95,7 +95,7 @@ def test_hand_off_works_between_unequal_tensor_parallel_sizes(connect, start_sid
 
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("is_started", [False, True])
-def test_abort_ends_both_sides(pair, target, side, is_started):
+def test_abort_ends_the_handoff_for_sender_and_receiver(pair, target, side, is_started):
     sender, receiver = pair
     handoffs = sender.send("r", 2), receiver.receive("r", [0, 1], sender.address)
     if is_started:
@@ -125,7 +125,7 @@ def test_invalid_metadata_and_sources_leave_the_handoff_usable(pair):
     assert receiver.receive("r", [0], sender.address).result() == outgoing.result()
 
 
-def test_decline_accepts_a_single_source_address(pair):
+def test_declining_a_handoff_with_a_single_source_address_fails_the_send(pair):
     sender, receiver = pair
     outgoing = sender.send("r", 1)
     receiver.decline("r", sender.address).result()
@@ -151,7 +151,7 @@ async def test_deadlines_and_invalid_writes_raise_typed_errors(pair):
     ("model", "version", "blocks", "field"),
     [("b", "", [0], "model"), ("model-a", "v2", [0], "weight_version"), ("model-a", "", [0, 1], "num_blocks")],
 )
-def test_mismatches_are_named_on_both_sides(connect, target, model, version, blocks, field):
+def test_sender_and_receiver_both_report_what_makes_them_incompatible(connect, target, model, version, blocks, field):
     sender = connect().register(SOURCE)
     receiver = connect(replace(SPEC, model=model), weight_version=version).register(target)
     outgoing = sender.send("r", 1)
@@ -162,7 +162,7 @@ def test_mismatches_are_named_on_both_sides(connect, target, model, version, blo
     assert not target.any()
 
 
-def test_copies_follow_device_events_and_outlast_an_abort(connect, target, monkeypatch):
+def test_device_copies_wait_for_compute_events_and_an_abort_waits_for_running_copies(connect, target, monkeypatch):
     source = np.zeros_like(SOURCE)
     devices = EmulatedDevice([source], compute_delay=0.1), EmulatedDevice([target], compute_delay=0.2)
     monkeypatch.setattr(transfer, "open_device", lambda pages: devices[np.may_share_memory(pages, target)])
@@ -187,7 +187,7 @@ def test_copies_follow_device_events_and_outlast_an_abort(connect, target, monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("side", [0, 1])
-def test_handoffs_fail_with_a_sidecar_and_resume_with_its_successor(connect, start_sidecar, target, side):
+def test_handoffs_fail_when_the_sidecar_stops_and_work_again_after_its_restart(connect, start_sidecar, target, side):
     sidecars = start_sidecar(), start_sidecar()
     caches = sender, receiver = connect(SPEC, sidecars[0]).register(SOURCE), connect(SPEC, sidecars[1]).register(target)
     handoffs = sender.send("a", 2), receiver.receive("a", [0, 1], sender.address)

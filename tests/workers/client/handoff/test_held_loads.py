@@ -48,7 +48,7 @@ def read_metric(port, name, label=""):
     return sum(map(float, re.findall(rf"^kvferry_sidecar_{name}{{{label}.*}} (\S+)$", text, re.MULTILINE)))
 
 
-def test_held_load_is_listed_until_it_ends(sidecar, hold, port, capsys):
+def test_blocks_reserved_by_a_stalled_kv_load_are_listed_until_the_load_ends(sidecar, hold, port, capsys):
     def run(*flags):
         assert main(["blocks", "--held", f"--daemon={sidecar.node.control}", *flags]) == 0
         return capsys.readouterr().out
@@ -75,18 +75,18 @@ def test_held_load_is_listed_until_it_ends(sidecar, hold, port, capsys):
     assert (list_held(), read_metric(port, "held_load_blocks")) == ([], 0)
 
 
-def test_held_load_ends_with_its_engine(client, sidecar, hold):
+def test_sidecar_forgets_a_stalled_kv_load_when_its_engine_disconnects(client, sidecar, hold):
     hold(STALLED)
     client.close()
     wait_until(lambda: not sidecar.status().holdings)
 
 
-def test_held_load_does_not_delay_a_drain(sidecar, hold):
+def test_stalled_kv_load_does_not_delay_a_sidecar_drain(sidecar, hold):
     hold(STALLED)
     assert main(["drain", sidecar.node.control, "--timeout=1h"]) == 0
 
 
-def test_nixl_handoff_is_counted_and_recorded_under_its_path(client, connect, sidecar, port, monkeypatch):
+def test_nixl_handoff_appears_as_nixl_in_the_sidecars_metrics_and_status(client, connect, sidecar, port, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     monkeypatch.setenv("UCX_TLS", "tcp")
     source, target = (each.register(random_kv(8, 4), device_path="nixl") for each in (client, connect()))
@@ -99,7 +99,7 @@ def test_nixl_handoff_is_counted_and_recorded_under_its_path(client, connect, si
 
 
 @pytest.mark.parametrize("path", [Path.RDMA_DIRECT, Path.NIXL])
-def test_direct_paths_are_metric_labels_but_not_values_of_path(sidecar, port, path):
+def test_direct_transports_are_metric_labels_but_are_refused_by_the_path_option(sidecar, port, path):
     text = httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False).text
     assert f'kvferry_sidecar_transfers_total{{outcome="complete",path="{path.value}",traffic="handoff"}} 0.0' in text
     for form in ("{}", "require={}", "prefer={}", "allow=tcp,{}"):

@@ -7,7 +7,7 @@ from kvferry.errors import PeerUnavailableError
 from tests.workers.conftest import random_kv
 
 
-def test_sender_learns_of_receivers_and_either_side_can_back_out(connect):
+def test_sender_is_notified_of_waiting_receivers_and_either_side_can_cancel_the_handoff(connect):
     source = random_kv(4, 4)
     target = np.zeros_like(source)
     sender = connect().register(source)

@@ -36,7 +36,7 @@ def assert_equal(state, expected):
     torch.testing.assert_close(untie(state), untie(expected), rtol=0, atol=0)
 
 
-def test_overlapping_tensors_accept_only_weights_that_agree(connect):
+def test_tensors_that_share_memory_accept_only_weights_that_are_equal_where_they_overlap(connect):
     client = connect(None)
     for case, cut in OVERLAPPING.items():
         state = make_state(cut, 0)
@@ -73,7 +73,7 @@ def make_model(kind):
     return model
 
 
-def test_loader_is_told_when_the_model_would_drop_the_published_head(connect):
+def test_tying_check_refuses_a_separate_lm_head_for_a_model_with_tied_embeddings(connect):
     client = connect(None)
     embedding = torch.rand(8, 4)
     tied = [make_model(kind) for kind in ("shared parameter", "shared module", "headless")]

@@ -56,7 +56,7 @@ def test_view_keeps_the_tensor_alive_and_then_frees_it():
     assert alive() is None
 
 
-def test_weights_cross_between_frameworks(connect):
+def test_weights_published_from_one_tensor_framework_load_into_another(connect):
     tied = torch.randn(6, 4).bfloat16()
     state = {"in": tied, "out": tied, "mask": torch.tensor([True, False]), "step": torch.tensor(7), "none": torch.ones(0, 3)}
     handle = connect(None).publish_weights("v1", {name: Foreign(tensor) for name, tensor in state.items()})
@@ -108,7 +108,7 @@ def test_head_major_and_token_major_caches_share_a_store(connect, start_sidecar)
 
 
 @pytest.mark.parametrize("receives_by_head", [False, True])
-def test_head_major_ranks_hand_off_to_either_order(connect, receives_by_head):
+def test_head_major_ranks_hand_off_to_head_major_and_token_major_caches(connect, receives_by_head):
     kv = random_kv(6, 8)
     sources = []
     outgoing = []

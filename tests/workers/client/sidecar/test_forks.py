@@ -42,7 +42,7 @@ def run(code, before="", **variables):
 
 
 @pytest.mark.parametrize("before", ["", "import grpc"])
-def test_children_run_no_grpc_threads_and_leave_the_parent_working(before):
+def test_forked_children_run_no_grpc_threads_and_leave_the_parent_working(before):
     code = """
 def check_threads():
     assert len(os.listdir("/proc/self/task")) == 1
@@ -59,7 +59,7 @@ with kvferry.Client(SPEC) as client:
     assert not run(code, before).stderr
 
 
-def test_data_loader_survives_every_epoch():
+def test_forking_data_loader_works_in_every_epoch():
     code = """
 from torch.utils.data import DataLoader
 
@@ -71,7 +71,7 @@ with kvferry.Client() as client:
     assert "fork" not in run(code).stderr
 
 
-def test_child_gets_errors_instead_of_hangs():
+def test_inherited_client_raises_in_a_forked_child_instead_of_hanging():
     code = """
 def use_clients():
     print_error(kvferry.Client)
@@ -89,7 +89,7 @@ run_forked(use_clients)
     assert ["cannot be used after a fork" in line for line in inherited] == [True, True]
 
 
-def test_child_has_its_own_client_if_the_parent_has_not_used_one():
+def test_forked_child_can_create_a_client_if_the_parent_has_not_used_one():
     code = """
 def publish():
     with kvferry.Client() as own:

@@ -18,7 +18,7 @@ async def lease(request, _):
     return (len(request.keys),)
 
 
-async def test_calls_are_independent_and_end_with_the_connection(tmp_path):
+async def test_framed_calls_fail_independently_and_all_fail_when_the_connection_closes(tmp_path):
     def call(owner, keys=(), timeout=60):
         return channel.call(api.LEASE, Lease(owner, keys), timeout, "pool")
 
@@ -39,7 +39,7 @@ async def test_calls_are_independent_and_end_with_the_connection(tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
-async def test_posted_call_runs_in_order_without_a_response(tmp_path):
+async def test_one_way_call_runs_in_order_without_a_response(tmp_path):
     owners = []
     responses = []
 
@@ -56,12 +56,12 @@ async def test_posted_call_runs_in_order_without_a_response(tmp_path):
     assert (owners, len(responses)) == (["posted", "called"], 1)
 
 
-def test_wire_tags_are_those_of_the_release():
+def test_method_numbers_on_the_wire_equal_those_of_the_earlier_release():
     released = ["Lease", "Reserve", "Commit", "Release", "Receive", "Push", "HandOver", "Pull"]
     assert [framed._METHODS[tag].method for tag in range(len(released))] == released
 
 
-async def test_sidecar_channel_falls_back_to_grpc_for_methods_without_a_tag(tmp_path):
+async def test_sidecar_channel_falls_back_to_grpc_for_methods_that_the_framed_protocol_lacks(tmp_path):
     async def extend(request, _):
         return (request.blocks,)
 

@@ -59,7 +59,7 @@ def drain(sidecar):
     assert run(follow())[-1].done
 
 
-def test_newer_value_wins_in_a_drain(join, connect):
+def test_draining_a_sidecar_into_a_peer_keeps_the_newer_version_of_each_value(join, connect):
     with skewed(HOUR):
         leaving = join("a")
     staying = join("b")
@@ -103,7 +103,7 @@ def test_replace_and_delete_reach_a_peer_that_holds_the_value(join, connect):
     wait_until(lambda: holder.get_values(keys) == [NEW, None])
 
 
-def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_mooncake):
+def test_sidecar_that_was_offline_does_not_bring_back_removed_values(join, open_mooncake):
     here = join("a")
     away = join("b")
     store = open_mooncake(here)
@@ -129,7 +129,7 @@ def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_moo
     wait_until(lambda: reader.get("key") == NEW)
 
 
-def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake, monkeypatch):
+def test_sidecar_that_was_frozen_applies_missed_changes_before_it_serves(join, open_mooncake, monkeypatch):
     here = join("a")
     frozen = join("b")
     store = open_mooncake(frozen)
@@ -150,7 +150,9 @@ def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake
 
 
 @pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
-def test_after_a_freeze_a_pool_delays_reads_of_values_but_not_of_kv(join, connect, monkeypatch, whole_value):
+def test_sidecar_that_was_frozen_delays_value_reads_but_not_kv_reads_until_it_has_caught_up(
+    join, connect, monkeypatch, whole_value
+):
     sidecar = join("a")
     with connect(SPEC, sidecar) as writer:
         writer.put_value("key", b"value")
@@ -175,7 +177,7 @@ def test_after_a_freeze_a_pool_delays_reads_of_values_but_not_of_kv(join, connec
     assert client.get_value("key") == b"value"
 
 
-def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, open_mooncake, tmp_path):
+def test_remove_all_that_arrives_late_erases_older_values_from_disk_and_keeps_newer_ones(start_sidecar, open_mooncake, tmp_path):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
     store = open_mooncake(sidecar)
     store.put("removed", OLD)
@@ -196,7 +198,7 @@ def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, op
     assert (store.get("removed"), store.get("later")) == (b"", NEW)
 
 
-def test_late_erase_spares_later_puts_but_not_restored_blocks(join, monkeypatch):
+def test_erase_that_arrives_late_removes_older_blocks_restored_from_disk_and_keeps_newer_puts(join, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.gate._ERASE_SECONDS", 0.0)
     sidecar = join("a")
     markers.put(sidecar, "acme", 0)
@@ -217,7 +219,9 @@ def test_late_erase_spares_later_puts_but_not_restored_blocks(join, monkeypatch)
 
 
 @pytest.mark.parametrize("absent", ["peer", "local rank"])
-def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connect, open_mooncake, monkeypatch, absent):
+def test_replaced_value_does_not_return_after_the_change_log_has_dropped_the_replacement(
+    join, connect, open_mooncake, monkeypatch, absent
+):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
     monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
     here = join("a")
@@ -243,7 +247,9 @@ def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connec
 
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["open rank", "closed rank"])
-def test_put_is_synced_if_another_rank_may_have_a_version_that_has_left_the_log(join, connect, monkeypatch, is_open):
+def test_put_is_saved_synchronously_if_another_rank_may_hold_a_version_older_than_the_change_log(
+    join, connect, monkeypatch, is_open
+):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
     monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.kvstore.order.gaps.PutLease.admit", lambda *_: True)
@@ -287,7 +293,7 @@ def test_put_is_not_counted_as_applied_to_disk_while_the_old_value_is_being_read
     assert count_on_disk(sidecar) == 0
 
 
-def test_peer_serves_a_value_that_is_on_a_stalled_disk_and_has_left_the_log(join, connect, monkeypatch):
+def test_peer_serves_a_value_older_than_the_change_log_if_the_local_disk_is_stalled(join, connect, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state.Order.find_change", lambda *_: 0)
     here = join("a")
     holder = connect(None, join("b"), **SMALL)
@@ -301,7 +307,7 @@ def test_peer_serves_a_value_that_is_on_a_stalled_disk_and_has_left_the_log(join
     wait_until(lambda: reader.get_value("key") == NEW)
 
 
-def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):
+def test_remove_all_clears_peers_and_other_ranks_but_keeps_leased_values(join, open_mooncake):
     sidecar = join("a")
     with skewed(HOUR):
         ahead = join("b")
@@ -314,7 +320,7 @@ def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):
     wait_until(lambda: stores[2].get("leased") == OLD)
 
 
-def test_remove_all_with_a_failed_drive_does_the_rest(join, open_mooncake, monkeypatch):
+def test_remove_all_reports_a_failed_drive_and_still_makes_the_values_unreadable(join, open_mooncake, monkeypatch):
     sidecar = join("a")
     store = open_mooncake(sidecar)
     store.put("key", OLD)
@@ -341,7 +347,7 @@ def bucket_url(monkeypatch, tmp_path):
         yield s3.URL
 
 
-def test_restore_that_waited_does_not_undo_a_delete(bucket_url, start_sidecar, connect, monkeypatch, tmp_path):
+def test_delayed_restore_from_storage_does_not_undo_a_delete(bucket_url, start_sidecar, connect, monkeypatch, tmp_path):
     sidecar = start_sidecar(object_url=bucket_url, disk_dir=tmp_path / "disk", disk_bytes="4MiB")
     with connect(None, sidecar, **SMALL) as client:
         client.put_value("key", make(128 * BLOCK - 64))
@@ -389,7 +395,7 @@ def test_peers_that_change_their_block_size_read_the_latest_values(join, connect
         assert writer.get_values(keys) == [OLD, None, None]
 
 
-def test_tenant_that_has_only_put_values_is_listed_also_after_a_drain(join, connect):
+def test_tenant_with_only_values_and_no_kv_is_still_listed_after_a_drain(join, connect):
     def list_tenants(sidecar):
         return [use.namespace for use in sidecar.status("store0").namespaces if use.blocks]
 

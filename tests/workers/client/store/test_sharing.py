@@ -57,7 +57,7 @@ def test_ranks_rejoin_a_restarted_sidecar(connect, start_sidecar):
 
 
 @pytest.mark.parametrize("writer", [0, 1])
-def test_shared_pool_reads_the_disk_of_each_rank(connect, start_sidecar, tmp_path, writer):
+def test_shared_pool_reads_blocks_that_any_one_rank_wrote_to_disk_on_its_own(connect, start_sidecar, tmp_path, writer):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="1MiB")
     with connect(latent(writer), sidecar) as alone:
         alone.put(TOKENS, LATENT)
@@ -68,7 +68,7 @@ def test_shared_pool_reads_the_disk_of_each_rank(connect, start_sidecar, tmp_pat
 
 
 @pytest.mark.slow
-def test_ranks_of_a_released_sidecar_keep_their_own_pools(tmp_path):
+def test_ranks_keep_separate_pools_on_a_sidecar_of_an_earlier_release(tmp_path):
     socket_dir = tmp_path / "sidecar"
     daemon = [*released.check_out(tmp_path / "old", "7078a28"), sys.executable, "-m", "kvferry.cli", "daemon"]
     with ExitStack() as stack:
@@ -87,6 +87,6 @@ def test_ranks_of_a_released_sidecar_keep_their_own_pools(tmp_path):
 
 
 @pytest.mark.parametrize("options", [{"ranks_per_sidecar": 3}, {"ranks_per_sidecar": 2, "local_rank": 0}])
-def test_impossible_placement_is_refused(options):
+def test_client_refuses_inconsistent_rank_options(options):
     with pytest.raises(errors.InvalidRequestError, match="rank"):
         kvferry.Client(latent(1), "unused", **options)

@@ -66,7 +66,7 @@ def test_copy_rows_matches_numpy_for_any_strides(run_seed, monkeypatch):
         assert np.array_equal(dst, expected)
 
 
-def test_device_copy_path_matches_on_cpu_tensors():
+def test_device_copy_code_gives_correct_results_on_cpu_tensors():
     host = np.arange(24).reshape(4, 6)
     tensor = torch.zeros(4, 6, dtype=torch.int64)
     arrays.copy_rows(tensor, np.array([3, 0]), host, np.array([1, 2]))
@@ -74,7 +74,7 @@ def test_device_copy_path_matches_on_cpu_tensors():
     assert host[:, 0].tolist() == [12, 6, 12, 6]
 
 
-def test_keyed_blocks_are_independent_of_their_position(connect):
+def test_blocks_stored_under_explicit_keys_can_be_read_in_any_order(connect):
     client = connect()
     cache = random_kv(6, 4)
     assert client.put_blocks(["a", "b", b"c"], cache, [5, 0, 3]) == 3
@@ -102,7 +102,7 @@ def test_concurrent_callers_get_their_own_blocks_under_eviction(connect, start_s
     wait_until(lambda: sidecar.status("store0").pool.free == 12)
 
 
-def test_bad_input_is_refused_by_name_and_stores_nothing(connect):
+def test_bad_input_is_refused_with_its_cause_and_stores_nothing(connect):
     client = connect()
     cache = random_kv(2, 4)
     for field, method, *arguments in [
@@ -138,7 +138,7 @@ def test_bad_input_is_refused_by_name_and_stores_nothing(connect):
         client.get(TOKENS)
 
 
-def test_another_spec_is_refused_and_the_store_survives(connect, start_sidecar):
+def test_client_with_another_model_or_block_size_is_refused_and_stored_blocks_survive(connect, start_sidecar):
     sidecar = start_sidecar()
     with connect(SPEC, sidecar) as client:
         client.put(TOKENS, KV)
@@ -182,7 +182,7 @@ async def test_cancelled_put_waits_for_its_copy_and_stores_nothing(start_sidecar
         assert np.array_equal(await client.get(TOKENS), KV[:, :, :16])
 
 
-def test_sidecar_without_a_store_names_the_flag(connect, start_sidecar):
+def test_error_for_a_sidecar_without_a_store_names_the_flag_that_enables_it(connect, start_sidecar):
     with pytest.raises(errors.ConfigError, match="--store-bytes"):
         connect(sidecar=start_sidecar(store_bytes=0)).lookup(TOKENS)
 
@@ -212,6 +212,6 @@ def test_get_reads_from_a_peer(connect, start_sidecar, tmp_path, request):
     assert np.array_equal(reader.get(TOKENS), KV[:, :, :16])
 
 
-def test_import_is_lazy():
+def test_importing_kvferry_loads_neither_numpy_nor_grpc_nor_torch():
     code = "import sys, kvferry; assert not {'numpy', 'grpc'} & {*sys.modules}; kvferry.Client; assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)

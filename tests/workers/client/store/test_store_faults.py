@@ -219,7 +219,9 @@ def test_value_is_replaced_while_the_disk_lacks_space(connect, stored_value, mon
 
 @pytest.mark.parametrize("tier", ["disk", "objects"])
 @pytest.mark.parametrize(("num_threads", "pool_blocks"), [(16, 48), (40, 1024)], ids=["few free blocks", "many restores"])
-def test_concurrent_gets_wait_for_their_blocks(connect, start_sidecar, tmp_path, monkeypatch, tier, num_threads, pool_blocks):
+def test_concurrent_gets_from_disk_or_the_object_store_all_hit_completely(
+    connect, start_sidecar, tmp_path, monkeypatch, tier, num_threads, pool_blocks
+):
     for timeout in ("objects.bucket._METADATA_SECONDS", "daemon.tiers.objects._READ_SECONDS"):  # A busy machine exceeds them.
         monkeypatch.setattr(f"kvferry.kvstore.{timeout}", 30.0)
     flags = (
@@ -315,7 +317,7 @@ def test_overlapping_reads_do_not_starve_a_put(connect, start_sidecar, monkeypat
     assert reader.get_value("key") == b"new"
 
 
-def test_retention_of_a_put_reaches_the_disk(connect, start_sidecar, tmp_path, monkeypatch):
+def test_blocks_put_with_a_retention_time_survive_eviction_on_disk(connect, start_sidecar, tmp_path, monkeypatch):
     monkeypatch.setattr(keeper, "_POLL_SECONDS", 0.01)
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes=8 * (BLOCK + 64))
     client = connect(SPEC, sidecar)

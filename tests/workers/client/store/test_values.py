@@ -48,7 +48,7 @@ def test_values_of_every_size_round_trip(connect, spec):
     assert outs == [value + b"xx" for value in [b"xxxxx", *stored]]
 
 
-def test_values_and_named_blocks_do_not_collide(connect):
+def test_values_and_kv_blocks_with_the_same_key_do_not_collide(connect):
     client = connect()
     cache = random_kv(1, 4)
     client.put_blocks(["a"], cache)
@@ -58,7 +58,7 @@ def test_values_and_named_blocks_do_not_collide(connect):
     assert np.array_equal(out, cache)
 
 
-def test_buffers_and_tensors_are_values(connect):
+def test_buffers_and_tensors_round_trip_as_values(connect):
     client = connect(None)
     tensor = torch.randn(5, 7).bfloat16()
     client.put_values(["tensor", "array"], [tensor, array.array("H", [1, 258])])
@@ -99,7 +99,7 @@ def test_clients_share_values_within_a_namespace(connect, start_sidecar):
     assert first.get_value("key") == b"two"
 
 
-def test_concurrent_overwrites_are_never_mixed(connect, start_sidecar):
+def test_concurrent_overwrites_never_produce_a_mix_of_two_values(connect, start_sidecar):
     sidecar = start_sidecar(store_bytes="256KiB")
     stop = threading.Event()
     clients = [connect(None, sidecar, **SMALL) for _ in range(3)]
@@ -140,7 +140,7 @@ def test_put_wins_over_an_old_value_that_is_restored_during_its_copy(connect, st
     assert client.get_value("key") == b"new"
 
 
-def test_value_in_memory_takes_one_lease(connect, monkeypatch):
+def test_reading_a_value_from_memory_takes_one_lease_call_to_the_sidecar(connect, monkeypatch):
     client = connect(None, **SMALL)
     lease = Hold.lease
     leases = []
@@ -151,7 +151,7 @@ def test_value_in_memory_takes_one_lease(connect, monkeypatch):
     assert (client.get_value("key"), len(leases)) == (make(3 * BLOCK), 3)
 
 
-def test_no_request_waits_in_the_client_during_a_long_copy(connect, start_sidecar, monkeypatch):
+def test_client_sends_its_queued_sidecar_calls_before_it_starts_a_long_copy(connect, start_sidecar, monkeypatch):
     client = connect(None, start_sidecar(store_bytes="4MiB"))
     client.put_value("first", b"attaches the client")
     channel = client._store.attachment.framed
@@ -227,7 +227,7 @@ def test_stored_format_matches_the_specification(connect, start_sidecar):
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((BlockKey(head), BlockKey(second))), "store0") == 2
 
 
-def test_retained_value_outlives_later_ones(connect, start_sidecar):
+def test_value_with_a_retention_time_survives_eviction_by_later_puts(connect, start_sidecar):
     client = connect(None, start_sidecar(eviction="s3fifo"))  # The adaptive policy may keep the plain value too.
     client.put_value("put", make(100_000), retention_seconds=600)
     client.put_values(["read", "plain"], [make(100_000), make(100_000)])
@@ -257,7 +257,7 @@ def test_retained_value_outlives_later_ones(connect, start_sidecar):
         (lambda _: kvferry.Client(SPEC, value_block_bytes=4096), "KV blocks"),
     ],
 )
-def test_bad_input_loses_nothing(connect, call, error):
+def test_invalid_call_is_refused_and_keeps_the_stored_value(connect, call, error):
     client = connect(None)
     client.put_value("key", b"value")
     with pytest.raises((errors.InvalidRequestError, errors.ContextLengthError), match=error):

@@ -14,7 +14,7 @@ def make_chooser(obstacles, *, is_required=False):
     return chooser
 
 
-def test_auto_tries_each_path_in_turn_and_reports_every_cause():
+def test_auto_tries_each_direct_transport_in_turn_and_reports_why_each_failed():
     chooser = make_chooser({RDMA: "", NIXL: ""})
     assert chooser.choose("a", 1, 0)[:2] == (RDMA, None)
     chooser.fail("a", RDMA, "garbage", 0)
@@ -29,7 +29,7 @@ def test_required_direct_path_refuses_a_load_instead_of_staging_it():
     assert make_chooser({RDMA: "no NIC"}, is_required=True).choose("a", 1, 0) == (None, None, "rdma: no NIC")
 
 
-def test_the_backoff_of_a_required_path_does_not_grow():
+def test_retry_backoff_of_a_required_direct_transport_does_not_grow():
     chooser = make_chooser({NIXL: ""}, is_required=True)
     for now in range(0, 30, 5):
         assert chooser.choose("a", 1, now).path is NIXL
@@ -37,7 +37,7 @@ def test_the_backoff_of_a_required_path_does_not_grow():
         assert chooser.choose("a", 1, now + 4).path is None
 
 
-def test_backoff_doubles_until_a_load_succeeds():
+def test_retry_backoff_of_a_direct_transport_doubles_until_a_load_succeeds():
     chooser = make_chooser({NIXL: ""})
     now = 0
     for seconds in (5, 10, 20, 40, 80, 160, 300, 300):

@@ -126,7 +126,7 @@ def test_scattered_ranges_of_several_allocations_arrive_equal(rank, source):
     assert not rank.memory[num_pages * page :].any()
 
 
-def test_a_rank_reads_itself(rank):
+def test_rank_can_read_its_own_memory_over_nixl(rank):
     rank.memory[:8] = 7
     assert rank.read_ranges(rank.reader.metadata, [rank.memory.ctypes.data], [8], [8]).result(TIMEOUT) is None
     assert rank.memory[:17].tolist() == [7] * 16 + [0]
@@ -170,7 +170,7 @@ def test_a_frozen_source_delays_neither_other_sources_nor_unposted_reads(rank, s
     assert np.array_equal(rank.memory[3 * MIB :], sources[1].expected[0][3 * MIB :])
 
 
-def test_a_post_that_blocks_delays_only_changes_to_the_table_of_peers(rank, source, sources):
+def test_blocked_nixl_post_delays_new_peers_but_not_reads_from_connected_ones(rank, source, sources):
     """As libfabric's does on first contact. NIXL would wait for it with the GIL held, or keep other reads out meanwhile."""
     agent = rank.reader._agent
     is_posting = threading.Event()
@@ -261,7 +261,7 @@ def test_a_source_with_another_backend_is_refused(rank, source):
     assert "KVFERRY_NIXL_BACKEND" in error.hint
 
 
-def test_source_that_is_read_during_its_eviction_counts_against_the_limit_again(rank, source, sources, monkeypatch):
+def test_peer_that_is_read_while_being_disconnected_counts_against_the_peer_limit_again(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
     may_disconnect = threading.Event()
     disconnect = NixlAgent.disconnect
@@ -278,7 +278,7 @@ def test_source_that_is_read_during_its_eviction_counts_against_the_limit_again(
     assert stuck.result(TIMEOUT) is None
 
 
-def test_a_full_table_evicts_an_idle_source_but_no_busy_one(rank, source, sources, monkeypatch):
+def test_a_full_peer_table_evicts_an_idle_source_but_no_busy_one(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
     for each in sources * 3:
         assert rank.read(each).result(TIMEOUT) is None
@@ -342,7 +342,7 @@ def test_set_up_errors_name_the_remedy(monkeypatch):
         open_reader(memory)
 
 
-def test_the_package_follows_torch_and_the_backend_follows_the_host():
+def test_nixl_package_matches_the_torch_build_and_the_backend_depends_on_efa():
     assert [list_packages(*build)[0] for build in (("12.8", None), ("13.0", None), (None, "7.0"))] == [
         "nixl_cu12",
         "nixl_cu13",
@@ -353,7 +353,7 @@ def test_the_package_follows_torch_and_the_backend_follows_the_host():
 
 
 @given(st.lists(st.integers(1, 20), min_size=1, max_size=8), st.integers(1, 30))
-def test_parts_cover_every_byte_once(sizes, max_bytes):
+def test_splitting_a_read_into_size_limited_parts_covers_every_byte_once(sizes, max_bytes):
     def list_bytes(extents):
         return [(remote + i, local + i) for remote, local, size in zip(*extents, strict=True) for i in range(size)]
 

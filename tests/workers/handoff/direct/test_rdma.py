@@ -49,7 +49,7 @@ def test_secured_sidecars_connect_to_device_memory(connect, tmp_path):
     assert (report.path, report.target.node) == (Path.RDMA_DIRECT, "d")
 
 
-def test_each_view_of_cache_groups_is_lent_and_written(connect):
+def test_every_cache_group_is_handed_off_by_direct_rdma(connect):
     sender, receiver = connect(has_groups=True)
     for name in "ab":
         send = sender.cache.send(name, len(SOURCE))
@@ -60,7 +60,7 @@ def test_each_view_of_cache_groups_is_lent_and_written(connect):
         assert (load.metadata, len(send.result())) == (b"token", 3)
 
 
-def test_cache_is_lent_once_the_kernel_has_loaded_its_rdma_modules(connect, monkeypatch):
+def test_direct_rdma_starts_working_once_the_kernel_has_loaded_its_rdma_modules(connect, monkeypatch):
     is_loaded = threading.Event()
     lend = dmabufs.Loan
 
@@ -89,7 +89,7 @@ def test_cache_is_lent_once_the_kernel_has_loaded_its_rdma_modules(connect, monk
     wait_until(lambda: hand_off(sender, receiver).path is Path.RDMA_DIRECT)
 
 
-def test_rails_and_rate_cap_apply(connect, tmp_path):
+def test_direct_rdma_obeys_the_sidecars_stream_count_and_send_rate_limit(connect, tmp_path):
     sender, receiver = connect("--streams=3", "--max-send-rate=200KB/s")
     hand_off(sender, receiver)
     started = time.monotonic()

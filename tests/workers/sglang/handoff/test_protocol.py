@@ -11,7 +11,7 @@ from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata, unpack_metadata
 
 
-def test_routes_match_the_layouts_and_reach_every_prefill_rank():
+def test_decode_ranks_read_the_prefill_ranks_with_their_heads_and_account_for_all_others():
     for heads, *sizes in (*product((1, 2, 8), (1, 2, 4, 16), (1, 2, 4, 16)), (6, 2, 3), (6, 3, 2)):
         prefill, decode = (
             [
@@ -28,7 +28,7 @@ def test_routes_match_the_layouts_and_reach_every_prefill_rank():
         assert sorted([*set().union(*sources), *bystanders]) == list(range(len(prefill)))
 
 
-def test_every_prefill_rank_is_read_as_often_as_it_expects_or_notified_once():
+def test_each_prefill_rank_gets_its_expected_number_of_readers_or_one_notice_that_it_has_none():
     for heads, *sizes, decode_pp, decode_tp, rotation in product((1, 4), (1, 3), (1, 2), (1, 2), (1, 2), (1, 4), (0, 1)):
         pairing = Pairing(Routes(heads, sizes[2], decode_tp), Position(*sizes), decode_pp, rotation)
         readers = [Position(stage, 0, rank) for stage, rank in product(range(decode_pp), range(decode_tp))]
@@ -51,14 +51,14 @@ def test_decode_request_must_match_the_prefill_instances_settings():
             Note.decode(raw, 2, 16)
 
 
-def test_metadata_needs_equal_identified_weights():
+def test_handoff_metadata_is_refused_unless_both_sides_have_the_same_known_weights():
     assert unpack_metadata(pack_metadata("a\nb", b"\n\0"), "a\nb", 2) == b"\n\0"
     for theirs, ours in (("1", "2"), (None, "null"), (None, None)):
         with pytest.raises(FingerprintMismatchError):
             unpack_metadata(pack_metadata(theirs, b""), ours, 0)
 
 
-def test_metadata_needs_equal_inputs():
+def test_handoff_metadata_is_refused_if_the_adapter_or_the_prompt_tokens_differ():
     ours = {"adapter": "a", "tokens": "t"}
     for theirs in ours, {"adapter": "a", "unknown": "u"}:
         assert unpack_metadata(pack_metadata("1", b"x", theirs), "1", 1, ours) == b"x"

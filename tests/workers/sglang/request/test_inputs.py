@@ -31,7 +31,7 @@ def label(extra_key=None, loaded=None, lora_id=None, modules=("qkv_proj",), **fi
     return request
 
 
-def test_keys_without_adapters_are_unchanged():
+def test_cache_keys_of_requests_without_a_lora_adapter_are_unchanged():
     assert [label(key).extra_key for key in (None, "", "mine")] == [None, "", "mine"]
 
 
@@ -47,12 +47,12 @@ def test_adapter_key_depends_on_content_and_not_on_id():
     assert len({key, *(each.extra_key for each in others)}) == 6
 
 
-def test_client_cannot_use_the_key_of_an_adapter():
+def test_client_cannot_forge_the_cache_key_of_a_lora_adapter():
     key = label(loaded=Loaded()).extra_key
     assert label(key).extra_key != key
 
 
-def test_unidentified_inputs_never_share_a_key():
+def test_inputs_of_unknown_content_never_share_a_cache_key():
     for fields in {"input_embeds": [[0.0]]}, {"positional_embed_overrides": object()}, {"lora_id": ID}:
         assert len({None, label(**fields).extra_key, label(**fields).extra_key}) == 3
 
@@ -72,7 +72,7 @@ def test_retracted_request_and_its_second_prefill_have_the_same_input_digests():
     assert describe_inputs(again).digests == inputs.digests
 
 
-def test_weight_status_reaches_only_its_own_server(tmp_path):
+def test_stale_weight_status_of_a_rank_is_visible_only_to_its_own_server(tmp_path):
     ranks = [WeightStatus(str(tmp_path), 1) for _ in range(2)]
     reader = WeightStatus(str(tmp_path), 1)
     for stale, in_session, expected in ("a", False, [True, False]), ("a", True, [True, True]), (None, False, [False, False]):

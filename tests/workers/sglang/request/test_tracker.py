@@ -15,13 +15,13 @@ def resume(*, is_moved=False, has_stale_kv=False):
 
 
 @pytest.mark.parametrize("weights", ["new", ""], ids=["named", "unidentified"])
-def test_weights_that_change_before_the_first_step_refuse_the_request(weights):
+def test_resumed_request_is_refused_if_the_weights_change_before_its_first_step(weights):
     tracker = resume()
     assert not tracker.check_step(weights)
     assert tracker.take_report().difference == "weights"
 
 
-def test_kv_stays_stale_after_a_rollback_until_it_is_computed_again():
+def test_kv_stays_stale_after_a_weight_rollback_until_it_is_computed_again():
     tracker = resume()
     assert all(map(tracker.check_step, ("old", "new", "old")))
     assert tracker.take_report().has_stale_kv
@@ -38,7 +38,7 @@ def test_resumed_request_inherits_stale_kv_only_if_its_kv_was_moved(is_moved):
     assert tracker.report.has_stale_kv == is_moved
 
 
-def test_trail_sets_only_well_formed_sampling_settings():
+def test_resumed_request_adopts_only_well_formed_sampling_settings():
     assert adopt_sampling({"top_k": 5, "n": 1}, {"top_k": 1, "custom_params": {}}) == {"top_k": 1, "n": 1}
     with pytest.raises(ValueError, match="top_k"):
         adopt_sampling({}, {"top_k": 1.5})

@@ -27,7 +27,7 @@ def make_pool(buffer, list_spans):
     ],
     ids=["page_first", "layer_first", "latent", "unequal"],
 )
-def test_views_cover_the_spans_of_each_page(shape, list_spans):
+def test_host_pool_views_expose_exactly_the_bytes_of_each_page(shape, list_spans):
     buffer = torch.zeros(shape)
     views = view_host_pool(make_pool(buffer, list_spans))
     torch.arange(buffer.numel(), out=buffer.view(-1))
@@ -35,7 +35,7 @@ def test_views_cover_the_spans_of_each_page(shape, list_spans):
         assert [view[page].tobytes() for view in views] == [span.numpy().tobytes() for span in list_spans(buffer, page)]
 
 
-def test_unevenly_spaced_or_foreign_spans_are_refused():
+def test_host_pool_with_unevenly_spaced_pages_or_pages_outside_its_buffer_is_refused():
     buffer, other = torch.zeros(2, 5, 8)
     for list_spans in (lambda _, page: [buffer[page // 2]], lambda _, page: [buffer[page], other[page]]):
         with pytest.raises(LayoutMismatchError):

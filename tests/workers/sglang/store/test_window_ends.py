@@ -8,7 +8,7 @@ from kvferry.workers.sglang.store.window_ends import find_window_ends
 
 
 @given(st.lists(st.booleans(), max_size=30), st.integers(1, 5))
-def test_the_longest_restorable_prefixes_are_found(is_stored, window):
+def test_search_finds_the_longest_prefixes_whose_sliding_window_is_fully_stored(is_stored, window):
     def lookup(keys):
         return [*(is_stored[key] for key in keys), False].index(False)
 

@@ -62,7 +62,7 @@ def read(lengths, num_cached, num_blocks, num_missing=()):
 
 
 @given(cases(), st.booleans())
-def test_both_engines_select_the_same_blocks(case: Case, is_version_0_1: bool) -> None:
+def test_prefill_and_decode_select_the_same_blocks_of_each_cache_group(case: Case, is_version_0_1: bool) -> None:
     groups = Groups(SIZE, case.windows)
     ours, theirs = (groups.blocks(held(case, first), case.prompt) for first in (0, 1000))
     assert groups.count_blocks(case.prompt) == tuple(map(len, theirs))
@@ -75,7 +75,7 @@ def test_both_engines_select_the_same_blocks(case: Case, is_version_0_1: bool) -
     assert needed(case) <= {divmod(block, per_group) for block in load.blocks[load.there :]}
 
 
-def test_a_peer_with_other_blocks_is_refused() -> None:
+def test_request_for_a_block_count_that_does_not_match_the_prompt_is_refused() -> None:
     for there, lacks in ((1, 3), (0, 2), (0, 5)):
         with pytest.raises(ProtocolError, match=f"{lacks} of {there + lacks} blocks were requested, but the prompt has 4 in 2"):
             read((2, 2), there, there + lacks)

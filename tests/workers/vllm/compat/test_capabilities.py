@@ -47,16 +47,16 @@ class RemoteCache:
 
 
 @pytest.mark.parametrize("connector", [Declaring, Responding, Inheriting, Delegating])
-def test_connector_that_hands_off_is_recognized(connector):
+def test_connector_that_transfers_kv_from_prefill_to_decode_is_recognized(connector):
     assert hands_off(connector)
 
 
 @pytest.mark.parametrize("connector", [NixlCache, RemoteCache])
-def test_cache_is_no_handoff_connector(connector):
+def test_connector_that_only_caches_kv_is_not_taken_for_a_handoff_connector(connector):
     assert not hands_off(connector)
 
 
-def test_sibling_is_found_in_a_nested_connector():
+def test_other_handoff_connector_is_found_inside_a_nested_multi_connector():
     nested = {"connectors": [{"kv_connector": "MooncakePullConnector"}]}
     children = [{"kv_connector": "KvferryConnector"}, {"kv_connector": "MultiConnector", "kv_connector_extra_config": nested}]
     assert find_handoff_sibling(SimpleNamespace(kv_connector_extra_config={"connectors": children})) == "MooncakePullConnector"
@@ -78,10 +78,10 @@ def read_group(name, base, **members):
 
 
 @pytest.mark.parametrize(("base", "window"), [("FullAttentionManager", None), ("SlidingWindowManager", 40)])
-def test_renamed_manager_has_the_policy_of_its_base(base, window):
+def test_subclass_of_a_known_kv_cache_manager_is_treated_like_its_base(base, window):
     assert read_group("RenamedManager", base, cache_blocks=None).window == window
 
 
-def test_unknown_manager_that_frees_other_blocks_is_refused_by_name():
+def test_unknown_kv_cache_manager_that_overrides_block_freeing_is_named_and_refused():
     with pytest.raises(ConfigError, match="StridedManager"):
         read_group("StridedManager", "FullAttentionManager", remove_skipped_blocks=None)

@@ -20,7 +20,7 @@ def build_hints(*actions, version="0.1"):
     return SimpleNamespace(protocol_version=version, actions=list(actions))
 
 
-def test_an_explicit_time_replaces_the_session_default():
+def test_an_explicit_retention_time_replaces_the_session_default():
     assert [read(), read(session_id="s")] == [0, 300]
     assert [read({"retention_seconds": each}, session_id="s") for each in (0, 1.5, 900)] == [0, 1.5, 900]
 
@@ -41,5 +41,5 @@ def test_malformed_hints_are_ignored(value):
 
 
 @pytest.mark.parametrize("value", [10**400, math.inf])
-def test_huge_times_are_limited(value):
+def test_huge_retention_times_are_capped(value):
     assert read({"retention_seconds": value}) == read(kv_hints=build_hints(build_action(ttl_s=value))) == 365 * 86400

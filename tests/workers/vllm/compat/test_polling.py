@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 
 
-def test_thread_idles_on_its_last_core_and_works_on_all() -> None:
+def test_thread_is_pinned_to_its_highest_cpu_while_idle_and_may_use_all_cpus_while_working() -> None:
     def look() -> None:
         own = os.sched_getaffinity(0)
         cores = IdleAffinity()

@@ -79,7 +79,9 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
-async def test_router_can_abort_a_prompt_that_crashed_prefill_before_it_is_recomputed(tmp_path: Path, is_aborted: bool) -> None:
+async def test_decode_delays_recomputing_after_a_prefill_crash_so_that_the_router_can_abort_the_request(
+    tmp_path: Path, is_aborted: bool
+) -> None:
     declined = asyncio.Event()
 
     async def hand_over(*_):
@@ -110,7 +112,9 @@ async def test_router_can_abort_a_prompt_that_crashed_prefill_before_it_is_recom
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
 @pytest.mark.parametrize("how", ["declined", "timed out"])
-async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: Path, how: str, listen: str) -> None:
+async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the_prefill_ran(
+    tmp_path: Path, how: str, listen: str
+) -> None:
     """The decode instance may find all of it in its cache, or lose its client."""
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target="")
@@ -142,7 +146,7 @@ async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: 
             await asyncio.to_thread(agent.close)
 
 
-async def test_idle_step_waits_until_a_load_or_split_query_has_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_step_waits_until_a_kv_load_or_a_split_prefill_query_has_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
@@ -225,7 +229,7 @@ async def test_engines_with_different_numbers_of_ranks_hand_off(senders: int, re
             await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
 
 
-async def test_heads_of_another_rank_are_refused(tmp_path: Path) -> None:
+async def test_kv_load_from_a_rank_that_holds_different_heads_fails(tmp_path: Path) -> None:
     """Where a router has mixed up the ranks' addresses."""
     async with processes(tmp_path) as pair:
         agents = []

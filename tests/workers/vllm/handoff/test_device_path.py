@@ -33,26 +33,26 @@ def resolve(*, topology=None, groups=(FULL,), sleeps=False, sibling=None, **extr
     return resolve_device_path(settings, find_direct_obstacle(engine, topology or Topology(), groups, settings, sibling))
 
 
-def test_the_default_is_staged_and_keeps_gpudirect(caplog):
+def test_device_path_defaults_to_staged_and_leaves_the_gpudirect_setting_on(caplog):
     settings = resolve(gpudirect=True, sleeps=True)
     assert (settings.device_path, settings.gpudirect, caplog.messages) == (DevicePath.STAGED, True, [])
 
 
 @pytest.mark.parametrize("value", ["nvlink", True, 1, ["nixl"]])
-def test_an_invalid_path_is_refused(value):
+def test_invalid_device_path_setting_is_refused(value):
     with pytest.raises(ConfigError, match="device_path"):
         resolve(device_path=value)
 
 
 @pytest.mark.parametrize("options", [{"topology": Topology(tp_size=8, pp_size=2)}, {"groups": (FULL, WINDOW)}])
 @pytest.mark.parametrize("path", DevicePath)
-def test_parallel_and_hybrid_engines_get_their_path(caplog, path, options):
+def test_parallel_and_hybrid_engines_keep_the_requested_device_path(caplog, path, options):
     assert resolve(device_path=path.value, **options).device_path is path
     assert not caplog.messages
 
 
 @pytest.mark.parametrize("name", OBSTACLES)
-def test_an_obstacle_is_named_and_only_auto_falls_back(caplog, name):
+def test_option_that_rules_out_direct_transfer_is_reported_and_only_auto_falls_back_to_staging(caplog, name):
     for path in ("rdma", "nixl"):
         with pytest.raises(ConfigError, match=f'(?s)"{path}".*{name}'):
             resolve(device_path=path, **OBSTACLES[name])
@@ -63,7 +63,7 @@ def test_an_obstacle_is_named_and_only_auto_falls_back(caplog, name):
 
 
 @pytest.mark.parametrize("path", ["auto", "rdma", "nixl"])
-def test_a_direct_path_replaces_gpudirect(caplog, path):
+def test_direct_device_path_overrides_the_gpudirect_setting(caplog, path):
     settings = resolve(device_path=path, gpudirect=True)
     assert settings.is_direct
     assert not settings.gpudirect

@@ -75,7 +75,7 @@ async def test_load_finishes_only_once_the_first_token_has_arrived(ranks):
     assert d.reports[-1].path is Path.NIXL
 
 
-async def test_prefix_and_chunks_arrive_before_the_next_kernel_although_a_window_precedes_them(ranks):
+async def test_computed_blocks_arrive_before_the_next_prefill_kernel_even_behind_a_sliding_window_group(ranks):
     p, d = ranks
     lengths = 1, 3  # a window, and a group with full attention
 
@@ -103,7 +103,7 @@ async def test_prefix_and_chunks_arrive_before_the_next_kernel_although_a_window
 
 
 @pytest.mark.parametrize("cause", ["abort", "another rank", "new session"])
-async def test_failed_load_is_reported_with_a_hold_that_lasts_until_its_read_ends(ranks, monkeypatch, cause):
+async def test_blocks_of_a_failed_load_stay_reserved_until_its_nixl_read_ends(ranks, monkeypatch, cause):
     (p, d) = ranks
     stalled = []
     with monkeypatch.context() as patch:
@@ -143,7 +143,7 @@ async def test_cache_is_registered_again_after_its_memory_was_replaced(ranks, si
 
 
 @pytest.mark.parametrize("sizes", [(8, 4), (4, 8), (6, 4)])
-async def test_unequal_blocks_keep_each_tokens_keys_and_values_together(start, sizes):
+async def test_handoff_between_unequal_block_sizes_keeps_each_tokens_keys_and_values_together(start, sizes):
     fingerprint = replace(FINGERPRINT, dtype="float32, vLLM's, plain, test")
     p, d = [await start(layout=replace(CACHE, block_tokens=size), fingerprint=fingerprint) for size in sizes]
     source = range(30, 30 - 24 // sizes[0], -1)

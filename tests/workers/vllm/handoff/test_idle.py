@@ -27,7 +27,7 @@ def test_idle_pause_is_a_small_fraction_of_the_time_already_waited():
 
 
 @pytest.mark.parametrize("end", [IdleSteps.note_change, lambda steps: steps.note_step(5, is_idle=False, has_requests=True)])
-def test_work_ends_the_pauses(end):
+def test_engine_stops_pausing_between_steps_once_it_has_work(end):
     poll(steps := IdleSteps(), 0, 5)
     end(steps)
     assert steps.take_pause() == 0
@@ -61,7 +61,7 @@ class EngineCoreProc:
         return time.monotonic() - started
 
 
-def test_a_request_ends_a_pause():
+def test_new_request_wakes_an_engine_from_its_idle_pause():
     assert EngineCoreProc(0.05).time_pause() >= 0.05
     core = EngineCoreProc(30)
     threading.Timer(0.05, core.input_queue.put_nowait, ["request"]).start()
@@ -69,7 +69,7 @@ def test_a_request_ends_a_pause():
     assert core.input_queue.get_nowait() == "request"
 
 
-def test_data_parallel_engines_do_not_pause():
+def test_data_parallel_engines_do_not_pause_between_idle_steps():
     assert EngineCoreProc(30, dp_size=2).time_pause() < 20
 
 
@@ -92,7 +92,7 @@ class WorkerProc:
         self.readers.set_blocking(is_blocking)
 
 
-def test_readers_block_briefly_and_spin_again():
+def test_worker_queue_readers_block_with_a_short_timeout_while_idle_and_spin_again_afterwards():
     worker = WorkerProc(condition := SpinCondition())
     for is_blocking in (True, True, False):
         worker.step(is_blocking)
@@ -102,7 +102,7 @@ def test_readers_block_briefly_and_spin_again():
     assert condition.calls.index("spin") == 2
 
 
-def test_an_unknown_engine_loop_is_left_alone():
+def test_idle_hooks_do_not_fail_on_an_unrecognized_vllm_engine_loop():
     pause_between_steps(lambda: 1.0)
     StepReaders().set_blocking(True)
     WorkerProc(None).step(True)

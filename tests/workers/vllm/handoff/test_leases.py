@@ -11,7 +11,7 @@ from tests.kvstore.daemon.handoff.test_outgoing import TICKET
 
 
 @pytest.mark.parametrize(("queued_seconds", "expiry"), [(0, 60), (200, 255), (10_000, 600)])
-def test_a_lease_lasts_while_its_request_is_queued(queued_seconds, expiry):
+def test_lease_on_prefilled_kv_is_renewed_while_its_decode_request_is_queued(queued_seconds, expiry):
     table = OfferTable(TICKET.target, TICKET.layout, 0)
     renewals = Renewals(60)
     expired = {}

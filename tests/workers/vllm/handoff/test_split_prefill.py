@@ -62,7 +62,7 @@ async def engines(tmp_path: Path) -> AsyncIterator[Engines]:
         yield Engines(daemons, *agents)
 
 
-async def test_step_receives_each_layer_before_it_needs_it(engines: Engines) -> None:
+async def test_split_prefill_step_receives_each_layer_of_the_prefix_before_it_needs_it(engines: Engines) -> None:
     sent = engines.pages(engines.prefill)
     come = engines.pages(engines.decode)
     sent[:] = np.random.default_rng(1).random(sent.shape)
@@ -81,7 +81,9 @@ async def test_step_receives_each_layer_before_it_needs_it(engines: Engines) -> 
     assert (ended.num_loaded, ended.received) == (1, set()), "no request waits for it"
 
 
-async def test_step_continues_if_the_prefix_never_arrives(engines: Engines, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_split_prefill_step_continues_if_the_prefix_never_arrives(
+    engines: Engines, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nothing may come there any more when the engine computes it again: the other one hangs."""
     monkeypatch.setattr(agent_module, "_LAYER_SECONDS", 0.2)
     engines.begin()
@@ -96,7 +98,7 @@ async def test_step_continues_if_the_prefix_never_arrives(engines: Engines, monk
     await eventually(lambda: all_free(engines.daemons.target), "free")
 
 
-async def test_step_continues_without_its_sidecar(engines: Engines) -> None:
+async def test_split_prefill_step_continues_without_its_sidecar(engines: Engines) -> None:
     """Which is stopped, and would go on to write there: the KV cache has to leave its memory before the next step."""
     engines.begin()
     engines.prefill.layer_written()
@@ -112,7 +114,7 @@ async def test_step_continues_without_its_sidecar(engines: Engines) -> None:
         target.send_signal(signal.SIGCONT)
 
 
-async def test_split_point_is_reported_when_the_peer_reaches_it(engines: Engines) -> None:
+async def test_decode_learns_the_split_point_when_the_prefill_instance_starts_the_prompt(engines: Engines) -> None:
     source = Source("engine", (engines.prefill.address,), NAME, early=True, may_share=True)
     nobody = replace(source, addresses=("127.0.0.1:1",))
     engines.decode.query_split_points([SplitQuery(R, source), SplitQuery(RequestId("lost"), nobody)])

@@ -41,7 +41,7 @@ async def start(tmp_path):
 
 
 @pytest.mark.parametrize(("sender_slots", "receiver_slots", "path"), [(4, 40, "tcp"), (40, 8, "shm")])
-async def test_prompt_larger_than_a_pool_arrives_with_all_checksums(tmp_path, sender_slots, receiver_slots, path):
+async def test_prompt_larger_than_a_staging_pool_arrives_with_all_checksums(tmp_path, sender_slots, receiver_slots, path):
     async with (
         processes(tmp_path, "--verify=full", f"--path={path}", pool_bytes=1 << 20) as pair,
         DeviceRank(pair.source, sender_slots) as p,
@@ -72,7 +72,7 @@ async def test_only_gpudirect_keeps_a_layer_major_staging_pool_and_both_orders_i
 
 
 @pytest.mark.parametrize("is_prefetched", [True, False])
-async def test_load_waits_for_every_stream(start, is_prefetched):
+async def test_kv_load_waits_for_the_compute_and_copy_streams_of_both_devices(start, is_prefetched):
     p = await start()
     d = await start()
     if not is_prefetched:
@@ -101,7 +101,7 @@ async def test_earlier_chunks_arrive_while_the_last_is_computed(start):
     assert p.device.downloads.num_queued == 2
 
 
-async def test_loads_of_queued_prefills_hold_no_slots(start):
+async def test_kv_loads_whose_prefill_is_still_queued_hold_no_staging_slots(start):
     p = await start()
     d = await start()
     d.load("queued", TARGET, p, early=True)
@@ -132,7 +132,7 @@ async def test_engines_that_prefill_for_each_other_in_opposite_orders_do_not_dea
 
 
 @pytest.mark.parametrize("sizes", [(8, 4), (4, 8)])
-async def test_segments_need_not_align_with_the_senders_blocks(start, sizes):
+async def test_transfer_segments_need_not_align_with_the_senders_blocks(start, sizes):
     fingerprint = replace(FINGERPRINT, dtype="float32, vLLM's, plain, test")
     p, d = [await start(12, replace(CACHE, block_tokens=size), fingerprint=fingerprint) for size in sizes]
     source = SOURCE[: 80 // sizes[0]]
@@ -143,7 +143,7 @@ async def test_segments_need_not_align_with_the_senders_blocks(start, sizes):
     assert np.array_equal(p.kv[:, source].swapaxes(1, 2).ravel(), d.kv[:, target].swapaxes(1, 2).ravel())
 
 
-async def test_aborted_load_ends_only_after_its_upload(start):
+async def test_aborted_load_ends_only_after_its_copy_to_the_device(start):
     p = await start()
     d = await start()
     p.prefill("r", SOURCE)
@@ -170,7 +170,7 @@ async def test_aborted_load_does_not_wait_for_its_sender(start):
 
 
 @pytest.mark.parametrize("prompt", [[1, 2, 9], [1, 2]], ids=["earlier chunk", "last chunk"])
-async def test_preempted_prefill_is_held_until_its_download_ends_and_is_never_sent(start, prompt):
+async def test_blocks_of_a_preempted_prefill_are_kept_until_their_host_copy_ends_and_are_never_sent(start, prompt):
     p = await start()
     d = await start()
     with p.device.downloads.paused():
@@ -197,7 +197,7 @@ async def test_device_error_fails_the_load_and_frees_both_pools(start, side):
     await asyncio.gather(p.until_free(), d.until_free())
 
 
-async def test_offers_end_with_their_sidecar_and_resume_with_its_successor(tmp_path):
+async def test_pending_sends_are_freed_when_the_sidecar_dies_and_handoffs_work_after_its_restart(tmp_path):
     async with processes(tmp_path) as pair, DeviceRank(pair.source) as p, DeviceRank(pair.target) as d:
         p.prefill("r", [1, 2])
         await p.until(lambda: p.device.downloads.num_queued)

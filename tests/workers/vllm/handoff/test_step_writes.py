@@ -45,7 +45,7 @@ def count_after(other, num_tokens, *, follows_all_steps=True, **fields):
         pytest.param(PROMPT[:3], 3, 1, 2, id="no hash yet"),
     ],
 )
-def test_prefix_is_final_up_to_the_first_write_that_may_reach_it(text, num_computed, num_tokens, expected):
+def test_cached_prefix_is_readable_up_to_the_first_block_that_a_running_step_may_write(text, num_computed, num_tokens, expected):
     assert count_after(make_request(text, num_computed), num_tokens) == (expected, 16)
 
 
@@ -53,12 +53,12 @@ def test_untracked_step_is_assumed_to_have_written_any_cached_block():
     assert count_after(make_request("other", 0), 5, follows_all_steps=False) == (0, 16)
 
 
-def test_prefix_waits_for_a_step_in_which_another_connector_loads():
+def test_cached_prefix_is_not_read_during_a_step_in_which_another_connector_loads_kv():
     assert count_after(make_request("other", 0), 5, has_sync_kv_loads=True) == (0, 0)
 
 
 @pytest.mark.parametrize(("num_computed", "abandoned"), [(12, ()), (4, ("r",))])
-def test_prefill_is_abandoned_if_vllm_computes_promised_tokens_again(num_computed, abandoned):
+def test_handoff_is_abandoned_if_vllm_recomputes_tokens_already_planned_for_sending(num_computed, abandoned):
     planner = StagingPlanner(None, Groups(4), 1, is_staged=False)
     request = make_request(PROMPT, 8)
     step = make_step(4, kv_connector_block_state=SimpleNamespace(get_block_ids=lambda _: [range(1, 6)]))
@@ -67,7 +67,7 @@ def test_prefill_is_abandoned_if_vllm_computes_promised_tokens_again(num_compute
     assert planner.extend(StepPlan(), step, {"r": ("r", request)}).abandoned == abandoned
 
 
-def test_reading_stops_before_the_cache_is_unmapped():
+def test_kv_reads_stop_before_vllm_sleeps_or_discards_its_cache():
     calls = []
     worker = SimpleNamespace(sleep=lambda level: calls.append(f"level {level}"), discard=calls.append)
     watch_unmapping(worker, lambda: calls.append("stop"))

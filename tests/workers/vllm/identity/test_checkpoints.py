@@ -36,7 +36,7 @@ def identify(model, download_dir=None, **fields):
     return identity.value
 
 
-def test_download_dir_matches_a_local_copy(tmp_path, monkeypatch):
+def test_model_in_vllms_download_dir_has_the_same_weight_identity_as_a_local_copy(tmp_path, monkeypatch):
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     write(tmp_path / "hub/models--org--model/refs", {"main": b"c" * 40})
     local = shutil.copytree(write(tmp_path / "hub" / SNAPSHOT, {"config.json": b"{}"}), tmp_path / "local")

@@ -32,19 +32,19 @@ K = "layers.0.k"
 DRAFT = "layers.1.q"
 
 
-def test_plain_prompt_on_checkpoint_keeps_released_digest():
+def test_text_prompt_on_unmodified_weights_has_the_digest_of_earlier_releases():
     assert with_field(with_field(PLAIN, Field.WEIGHTS, A.salt), Field.MEDIA, "") == PLAIN
 
 
 @pytest.mark.parametrize("field", [Field.WEIGHTS, Field.MEDIA, Field.ADAPTER])
-def test_digest_matches_only_equal_known_fields(field):
+def test_prompt_digests_match_only_if_every_field_is_known_and_equal(field):
     x, y, unidentified = (with_field(PLAIN, field, value) for value in ("x", "y", None))
     assert find_mismatch(x, x) is None
     for pair in ((x, y), (x, PLAIN), (PLAIN, x), (x, b""), (unidentified, unidentified), (PLAIN, unidentified)):
         assert find_mismatch(*pair) is not None
 
 
-def test_digest_with_future_field_is_refused():
+def test_prompt_digest_with_a_field_from_a_newer_release_is_refused():
     assert "does not know" in find_mismatch(PLAIN, PLAIN + bytes(48) + b"x" * 16).why
 
 
@@ -64,7 +64,7 @@ def test_identity_after_a_complete_weight_update_ignores_earlier_updates():
     assert after(A, full) != after(A, full | {K: "4"})
 
 
-def test_update_may_omit_unused_layers_but_not_shards():
+def test_weight_update_counts_as_complete_without_unused_layers_but_not_without_part_of_a_fused_weight():
     assert after(unknown("dummy"), {Q: "1", K: "2"}, parameters=["layers.0.qk"]).origin is Origin.TENSORS
     assert after(unknown("dummy"), {Q: "1"}, parameters=["layers.0.qk"]).salt is None
 
@@ -91,7 +91,7 @@ def test_engine_identity_covers_every_rank():
 
 
 @pytest.mark.parametrize("size", [1, 5, 16384, (16 << 20) + 3])
-def test_checksum_sees_any_bit(size):
+def test_weight_checksum_changes_with_any_flipped_bit(size):
     tensor = torch.zeros(size, dtype=torch.uint8)
     positions = {0, size // 2, size - 1}
     checksums = {tensor_checksum(tensor)}
@@ -103,7 +103,7 @@ def test_checksum_sees_any_bit(size):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float8_e4m3fn])
-def test_checksum_ignores_memory_layout(dtype):
+def test_weight_checksum_ignores_memory_layout(dtype):
     values = torch.linspace(-9, 9, 16385).to(dtype)
     for view in (values[1:], values[1:].view(128, 128).T, values[3], values[::2], values[:0]):
         assert tensor_checksum(view) == tensor_checksum(view.clone(memory_format=torch.contiguous_format))
@@ -181,14 +181,14 @@ def test_weights_are_unknown_during_and_after_a_failed_update(worker):
 
 
 @pytest.mark.parametrize("writes", [False, True])
-def test_update_that_bypasses_the_loader_is_noticed(worker, writes):
+def test_weight_update_that_bypasses_the_loader_is_noticed(worker, writes):
     worker.start_weight_update()
     worker.model.weight.data.add_(int(writes))
     worker.finish_weight_update()
     assert worker.step().salt == (None if writes else "version:v1")
 
 
-def test_weights_loaded_through_a_load_plan_are_not_identified_from_the_other_tensors_alone(worker):
+def test_weight_identity_is_unknown_if_a_transfer_engine_writes_some_tensors_past_the_loader(worker):
     worker.weight_transfer_engine = SimpleNamespace(_plan=object())
     worker.start_weight_update()
     worker.model.weight.data.add_(1)
@@ -197,7 +197,7 @@ def test_weights_loaded_through_a_load_plan_are_not_identified_from_the_other_te
     assert worker.step().salt is None
 
 
-def test_parameters_are_not_read_while_asleep(worker):
+def test_weights_are_not_read_while_the_engine_sleeps(worker):
     worker.sleep(2)
     worker.model.weight.data.zero_()
     worker.wake_up(["kv_cache"])
@@ -217,6 +217,6 @@ def test_settings_accept_ordinary_spellings():
 
 
 @pytest.mark.parametrize("wrong", [{"load_seconds": -1}, {"keep_seconds": True}, {"most_ranks": 1.5}, {"weight_version": []}])
-def test_settings_refuse_bad_values_by_name(wrong):
+def test_error_for_an_invalid_value_names_the_setting(wrong):
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         settings_of({"socket_dir": "/run/a", **wrong})

@@ -45,7 +45,7 @@ def update_bias(worker):
     worker.finish_weight_update()
 
 
-def test_partial_inproc_update_has_the_identity_of_any_other_backend(create_worker):
+def test_partial_weight_update_gives_the_same_identity_with_the_inproc_and_nccl_backends(create_worker):
     identities = set()
     for backend in ("inproc", "nccl"):
         worker = create_worker()
@@ -56,7 +56,7 @@ def test_partial_inproc_update_has_the_identity_of_any_other_backend(create_work
     assert [each.origin for each in identities] == [Origin.TENSORS]
 
 
-def test_copy_of_a_copy_has_the_current_identity_of_the_source(create_worker):
+def test_weights_copied_through_a_chain_of_peers_keep_the_current_identity_of_their_source(create_worker):
     worker = create_worker()
     source = WeightWatcher(worker, 0, "v1")
     update_bias(worker)

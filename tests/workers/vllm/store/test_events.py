@@ -90,5 +90,5 @@ def test_engine_that_stops_using_its_store_reports_its_blocks_as_evicted() -> No
     assert told.take() == (EvictedBlock(b"A"), EvictedBlock(b"B"))
 
 
-def test_blocks_keep_their_size_when_lookahead_leaves_the_last_one_unhashed():
+def test_kv_events_keep_the_block_size_when_speculative_lookahead_leaves_the_last_block_unhashed():
     assert list_stored_blocks(NAMES[:3], tuple(range(12)), 3, TENANT) == BLOCKS[:3]

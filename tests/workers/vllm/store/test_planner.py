@@ -34,7 +34,7 @@ def answer(planner, pool, num_blocks, num_cached):
 
 
 @pytest.mark.parametrize(("start", "end", "tiers"), [(0, 8, [2, 3, 1, 2]), (3, 7, [0, 2, 1, 1]), (0, 2, [2, 0, 0, 0])])
-def test_a_hit_is_split_by_the_tiers_that_had_its_blocks(start, end, tiers):
+def test_store_hit_is_attributed_to_the_tiers_that_had_its_blocks(start, end, tiers):
     planner = StorePlanner(Chains(Groups(SIZE)), EngineBlocks(BlockPool(20)), NUM_RANKS)
     planner.reset(POOLS)
     planner.look_up(Find("r", Inputs("", tuple(range(9 * SIZE)))))
@@ -43,12 +43,12 @@ def test_a_hit_is_split_by_the_tiers_that_had_its_blocks(start, end, tiers):
     assert planner.split_by_tier("r", start * SIZE, end * SIZE) == [count * SIZE for count in tiers]
 
 
-def test_the_later_of_two_merged_reports_has_the_current_adapters():
+def test_merging_store_reports_keeps_the_lora_adapters_of_the_later_one():
     assert (StoreReport(adapters={1: "old"}) + StoreReport(adapters={1: "new"}) + StoreReport()).adapters == {1: "new"}
 
 
 @given(st.data())
-def test_blocks_are_sealed_in_order_after_all_ranks_wrote_them_and_released_after_all_copies(data):
+def test_blocks_are_committed_in_order_after_all_ranks_wrote_them_and_released_after_all_copies(data):
     total = data.draw(st.integers(1, 8))
     planner, pool = start(total)
     cached = {name: data.draw(st.integers(0, total)) for name in POOLS}
@@ -123,7 +123,7 @@ def test_only_intact_blocks_of_a_response_are_written(event, written):
     assert (planner.take_orders()[-1], pool.num_held, planner.is_busy) == (Release("r"), 0, False)
 
 
-def test_keys_of_further_groups_and_of_media_follow_the_documented_format():
+def test_store_keys_of_additional_cache_groups_and_of_media_follow_the_documented_format():
     def blake(*parts):
         return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 

@@ -113,7 +113,7 @@ async def test_engines_of_one_host_share_a_pool(cluster):
     assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
-async def test_hit_is_the_prefix_that_all_pools_have_and_the_rest_is_stored(cluster):
+async def test_store_hit_is_the_prefix_common_to_all_ranks_pools_and_the_remaining_blocks_are_stored(cluster):
     engine = await cluster.start(4, per_pool=2)
     await engine.compute(range(2 * SIZE), [[3, 9]])
     await engine.compute([*range(SIZE), *range(SIZE)], [[3, 5]])
@@ -126,7 +126,7 @@ async def test_hit_is_the_prefix_that_all_pools_have_and_the_rest_is_stored(clus
     assert np.array_equal(engine.get([11, 12, 13]), engine.get([3, 9, 4]))
 
 
-async def test_hybrid_resumes_only_where_its_window_and_state_are_stored(cluster):
+async def test_hybrid_model_hits_only_at_positions_whose_sliding_window_and_recurrent_state_are_stored(cluster):
     engine = await cluster.start(2, groups=HYBRID)
     target = [range(21, 29), range(29, 37), [37] * 8]
     engine.pool.cached[5 * SIZE, 2] = 15
@@ -151,7 +151,7 @@ async def test_hybrid_resumes_only_where_its_window_and_state_are_stored(cluster
     assert not engine.pool.num_held
 
 
-async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
+async def test_stored_response_includes_blocks_that_have_already_left_the_sliding_window(cluster):
     window = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE - 1)])
     engine = await cluster.start(groups=window)
     request = make_request(range(1))
@@ -171,7 +171,7 @@ async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
     assert not engine.pool.num_held
 
 
-async def test_prompt_that_grows_after_its_lookup_stores_the_window_of_its_original_length(cluster):
+async def test_prompt_that_grows_after_its_lookup_stores_the_sliding_window_of_its_original_length(cluster):
     engine = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)]))
     request = make_request(range(SIZE))
     await engine.add(request)
@@ -182,7 +182,7 @@ async def test_prompt_that_grows_after_its_lookup_stores_the_window_of_its_origi
     await wait_for_counts(cluster.node, 1 + 1)
 
 
-async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
+async def test_image_changes_the_store_keys_from_the_block_in_which_it_begins(cluster):
     def with_image(identifier):
         position = SimpleNamespace(offset=2 * SIZE + 1, length=SIZE)
         return {"mm_features": [SimpleNamespace(modality="image", mm_position=position, identifier=identifier, data=None)]}
@@ -242,7 +242,7 @@ async def test_engine_continues_when_its_sidecar_dies(tmp_path):
         assert await engine.compute(range(SIZE), [[3]]) == 0
 
 
-async def test_device_blocks_are_held_and_unsealed_until_their_copies_end(cluster):
+async def test_device_blocks_stay_reserved_and_uncommitted_until_their_copies_to_the_store_end(cluster):
     engine = await cluster.start(on_device=True)
     device = engine.device
     for index, stream in enumerate((device.compute, device.downloads)):

@@ -46,7 +46,7 @@ class Node:
 
 
 @pytest.mark.parametrize("source", ["disk", "peer"])
-async def test_restored_tail_is_listed_pinned_and_evicted_with_its_prefix(tmp_path, source):
+async def test_restored_sliding_window_blocks_are_listed_pinned_and_evicted_with_their_prefix(tmp_path, source):
     num_written = 5 + (3 if source == "disk" else 2)  # A hit reads only the last two of the tail's three blocks.
     async with cluster_in(tmp_path) as cluster:
         node = await Node.start(cluster, "a")
@@ -76,7 +76,7 @@ async def test_restored_tail_is_listed_pinned_and_evicted_with_its_prefix(tmp_pa
         await node.wait_for_disk(0)
 
 
-async def test_tail_that_continues_an_earlier_one_is_evicted_with_its_own_prefix(tmp_path):
+async def test_evicting_one_branch_of_a_conversation_keeps_the_sliding_window_blocks_of_another(tmp_path):
     turns = [[*PROMPT[: 5 * SIZE], *[token] * (SIZE + 1)] for token in (1, 2)]
     async with cluster_in(tmp_path) as cluster:
         node = await Node.start(cluster, "a")

@@ -57,7 +57,7 @@ async def conversation(tmp_path):
             yield node, engine
 
 
-async def test_lookup_holds_the_prefix_once_and_otherwise_handles_only_new_blocks(conversation, monkeypatch):
+async def test_lookup_of_the_next_turn_references_cached_blocks_once_and_processes_only_new_ones(conversation, monkeypatch):
     _, engine = conversation
     monkeypatch.setattr(CostModel, "computing", lambda _: 1.0)  # Asking peers is then always worthwhile.
     work = Work()
@@ -70,7 +70,7 @@ async def test_lookup_holds_the_prefix_once_and_otherwise_handles_only_new_block
     assert work == dict.fromkeys(("locate", "describe_block", "list_chain"), NUM_NEW)
 
 
-async def test_long_lookup_is_sent_before_vllm_goes_on(conversation, monkeypatch):
+async def test_store_lookup_of_a_long_prompt_is_sent_before_add_request_returns(conversation, monkeypatch):
     _, engine = conversation
     for name, value in {"_MIN_LONG_TOKENS": 1, "_WAIT_SECONDS_PER_TOKEN": 1.0, "_MAX_WAIT_SECONDS": 60.0}.items():
         monkeypatch.setattr(scheduler, name, value)
@@ -82,7 +82,7 @@ async def test_long_lookup_is_sent_before_vllm_goes_on(conversation, monkeypatch
     assert await asyncio.to_thread(engine.scheduler.count_stored, request, 0) == NUM_OLD * SIZE
 
 
-async def test_cached_turn_waits_for_its_lookup_only_as_long_as_its_new_tokens_take(conversation, monkeypatch):
+async def test_wait_for_a_store_lookup_is_limited_by_the_time_to_compute_the_uncached_tokens(conversation, monkeypatch):
     _, engine = conversation
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(scheduler, "time", clock)
@@ -96,7 +96,7 @@ async def test_cached_turn_waits_for_its_lookup_only_as_long_as_its_new_tokens_t
     assert engine.scheduler.count_stored(request, 50_000) is None
 
 
-def test_digest_of_the_next_turn_hashes_only_its_end_and_equals_that_of_releases(monkeypatch):
+def test_prompt_digest_of_the_next_turn_hashes_only_the_end_and_equals_a_hash_of_the_whole_prompt(monkeypatch):
     metadata.digest_of(range(100_000), "turns")
     work = Work()
     work.watch(monkeypatch, metadata, "_extend_state", lambda _, packed: len(packed) // 4)
@@ -105,7 +105,7 @@ def test_digest_of_the_next_turn_hashes_only_its_end_and_equals_that_of_releases
         assert work.pop("_extend_state") == num_hashed
 
 
-async def test_response_stores_again_what_the_sidecar_has_evicted(conversation):
+async def test_storing_a_response_also_stores_prompt_blocks_that_the_sidecar_has_evicted(conversation):
     node, engine = conversation
     keys = block_keys("", FINGERPRINT, SIZE, range(NUM_OLD * SIZE))
     assert await call(f"{node.control}#store0", api.EVICT_PROMPT, keys[-1].hex()) == NUM_OLD
@@ -120,7 +120,9 @@ async def test_response_stores_again_what_the_sidecar_has_evicted(conversation):
 
 
 @pytest.mark.parametrize(("prefill_block_tokens", "num_listed"), [(SIZE, 2), (2 * SIZE, 60)])
-async def test_grant_lists_cached_blocks_only_for_another_block_size(tmp_path, monkeypatch, prefill_block_tokens, num_listed):
+async def test_receive_request_lists_already_cached_blocks_only_if_prefill_has_another_block_size(
+    tmp_path, monkeypatch, prefill_block_tokens, num_listed
+):
     work = Work()
     work.watch(monkeypatch, Store, "receive", lambda _, wanted: len(wanted.blocks))
     layout = replace(CACHE, block_tokens=prefill_block_tokens)
