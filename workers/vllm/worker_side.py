@@ -36,6 +36,7 @@ from kvferry.workers.vllm.compat.device_memory import read_page_table_budget
 from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
+from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
 from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
@@ -182,14 +183,15 @@ class WorkerSide:
             topology=topology,
             device_cache=self._staging,
         )
-        self.first_tokens = RankTokens(engine, read_groups(config, topology.dcp_size), topology, worker.model_runner)
+        groups = replace(read_groups(config, topology.dcp_size), lookahead=count_lookahead(engine))
+        self.first_tokens = RankTokens(engine, groups, topology, worker.model_runner)
         if self.first_tokens.is_sender:
             self.agent.send_first_tokens()
         self.agent.start()
         watch_unmapping(worker, self.agent.abandon_prefills)
         self._copying = threading.Lock()  # This lock is held while the KV cache moves or a store copy starts.
         self._store: StoreWorker | None = None
-        self._chains = Chains(read_groups(config, topology.dcp_size))
+        self._chains = Chains(groups)
         # Identify the engine to the store by a hash of its instance ID and data-parallel index. vLLM's engine ID may not be
         # unique, because the operator chooses it and data-parallel engines may share it.
         self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))

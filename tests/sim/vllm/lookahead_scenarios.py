@@ -41,6 +41,11 @@ async def branches_keep_their_own_draft_kv(world, send, engine):
     _require(hits, [0, 0, 48, 48, 16, 32], "the hits")
 
 
+@_scenario(replace(_ENGINE, lookahead=1), has_remote_ranks=True)
+async def branches_keep_their_own_draft_kv_on_another_host(world, send, engine):
+    await branches_keep_their_own_draft_kv(world, send, engine)
+
+
 @_scenario(replace(_ENGINE, lookahead=1))
 async def blocks_without_lookahead_hit_and_are_stored_again(world, send, engine):
     await _store_as_released(world, send, engine, _PROMPT[:100])

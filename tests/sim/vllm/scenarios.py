@@ -27,13 +27,14 @@ _PREFILL = {"do_remote_decode": True}
 SCENARIOS = {}
 
 
-def _scenario(*engines, sibling="", has_adapters=False, is_lockstep=False):
+def _scenario(*engines, sibling="", has_adapters=False, has_remote_ranks=False, is_lockstep=False):
     def register(script):
         async def run(world):
             await script(world, Clients(world).send, *world.engines)
             await world.settle()
 
-        SCENARIOS[script.__name__] = Plan(1, engines, sibling, has_adapters, False, 0, 0.0, Traffic(), Faults(), is_lockstep), run
+        plan = Plan(1, engines, sibling, has_adapters, has_remote_ranks, 0, 0.0, Traffic(), Faults(), is_lockstep)
+        SCENARIOS[script.__name__] = plan, run
         return script
 
     return register

@@ -172,8 +172,18 @@ class World:
         if not stores or random.random() < 0.3:
             await clients.route(Job(prompt, 1), random, Traffic())
         else:
-            await self._probe_store(clients, random.choice(stores), prompt, random)
+            engine = random.choice(stores)
+            await self._probe_store(clients, engine, prompt, random)
+            if engine.spec.lookahead:
+                await self._probe_branch(clients, engine, prompt)
         await self.settle()
+
+    async def _probe_branch(self, clients, engine, prompt):
+        """Leave a stored prompt exactly at a block boundary. The model reports a hit that brings the other branch's draft KV."""
+        await self.settle()
+        await engine.call(engine.core.reset_prefix_cache)
+        num_shared = (len(prompt) - 1) // engine.unit_tokens * engine.unit_tokens
+        await clients.send(engine, "branch", Job([*prompt[:num_shared], 2, 3, 4, 5], 1)).done
 
     async def _probe_store(self, clients, engine, prompt, random):
         unit = engine.unit_tokens
