@@ -285,9 +285,12 @@ def _split_at_blocks(first: int, end: int, block_sizes: Sequence[int]) -> tuple[
     for bounds in cuts:
         bounds[0] = first
         bounds[-1] = end
-    bounds = cuts[0] if len(cuts) == 1 else np.unique(np.concatenate(cuts))
-    tokens = bounds[1:] - bounds[:-1]
     # Avoid np.unique, whose first call would delay a hand-off by importing numpy.ma.
+    bounds = cuts[0]
+    if len(cuts) > 1:
+        merged = np.sort(np.concatenate(cuts))
+        bounds = merged[np.diff(merged, prepend=-1) > 0]
+    tokens = bounds[1:] - bounds[:-1]
     return bounds[:-1], tokens, sorted(set(tokens.tolist()))
 
 
