@@ -267,8 +267,9 @@ class Sidecar:
     ) -> _Pool:
         """Return the store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
 
-        ``rank`` and ``local_rank`` are those of the first rank. ``is_only`` says that this is the sidecar's only store pool. It
-        then also takes the existing disk directories of further ranks, because vLLM may not report how many engines there are.
+        ``rank`` and ``local_rank`` are those of the first rank. ``is_only`` says that this is the sidecar's only store pool. Such
+        a pool also uses the existing ``rankN`` disk directories of higher ranks. ``num_ranks`` can be too low to cover them,
+        because vLLM may not report how many engines share the sidecar.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -435,9 +436,10 @@ class Sidecar:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
-        """Add the rack and any RDMA or store error to the directory entry of the sidecar's first pool.
+        """Add the host's rack, and any reason why RDMA or the KV store is unusable, to the first pool's directory entry.
 
-        Also add the engine, if its rank 0 is attached here and the operator has given its role or URL.
+        Also describe the inference engine for the routers, if its rank 0 is attached here and the operator has configured its
+        role or URL.
         """
         config = self._config
         rank = self._first_rank
@@ -449,8 +451,9 @@ class Sidecar:
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         if rank.rank or not (config.role or config.engine_url):
-            # The sidecar of the engine's first rank announces the engine. For any other rank, set ``sidecar`` to mark this pool
-            # as an auxiliary one, or routers would wait for a worker to attach to it.
+            # Only the sidecar of an engine's first rank lists the engine in the directory. For any other rank, set the entry's
+            # ``sidecar`` field, which tells routers that this pool is not an instance of its own. They would otherwise wait for a
+            # worker to attach to it.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
         if url == NO_ENGINE_URL:

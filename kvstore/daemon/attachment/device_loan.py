@@ -123,8 +123,8 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        # Compare the GPU cache's layout with the pool's only if the model has no separate KV cache groups. With groups, the
-        # pool's staging slots are opaque bytes, whose layout says nothing about the model.
+        # A ``view`` is a set of a hybrid model's KV cache groups that the worker exports separately. Skip the layout check for
+        # it, because the pool stages such a model's KV as opaque bytes, so the pool's layout does not describe the model.
         if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()

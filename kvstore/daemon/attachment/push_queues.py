@@ -33,7 +33,10 @@ _MAX_ENDED = 1 << 12
 
 @dataclass(slots=True)
 class _Push:
-    """The written pages that one outgoing transfer has yet to send. Once ``error`` is set, no more are queued."""
+    """The queue of KV pages that the worker has written and one outgoing transfer has yet to send.
+
+    Once the transfer has an ``error``, no more pages are queued.
+    """
 
     grant: Grant
     waiting: deque[PagesReady] = field(default_factory=deque)
@@ -154,8 +157,8 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        # Check for an ended transfer only now. Making room in the buffer ends the oldest unopened transfer, which may be this
-        # one.
+        # Check whether this report's transfer has ended only after making room in the buffer. Making room drops the oldest
+        # transfer that no RPC has opened yet, which may be this one.
         if record.push in self._ended:
             self.dropped += 1
             return

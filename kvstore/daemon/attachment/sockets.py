@@ -125,7 +125,10 @@ class SocketDir:
 
 
 class _Listener:
-    """A Unix socket whose connections queue from construction on, and are served one at a time by default."""
+    """A listening Unix socket that serves one connection at a time by default.
+
+    It listens as soon as it is constructed, so early clients wait in the backlog until serving starts.
+    """
 
     def __init__(self, path: Path, kind: socket.SocketKind) -> None:
         self._name = path.name
@@ -218,8 +221,8 @@ class OfferSocket(_Listener):
     async def run(self, serve: Callable[[BasePool, socket.socket, Marks, int], None]) -> None:
         """Accept connections from engine ranks until cancelled.
 
-        ``serve`` takes ownership of each socket, and of the shared memory in which the rank marks the KV that it no longer
-        offers.
+        The callback ``serve`` takes ownership of each socket, and of a shared-memory file that the rank sends over it. In that
+        file, the rank marks KV that the sidecar must no longer send to peers.
         """
         await self._accept_all(partial(self._greet, serve))
 

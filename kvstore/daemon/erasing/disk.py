@@ -48,8 +48,8 @@ class OpenSweep:
         if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
-        # Pause new disk writes, because they gain space by shrinking the files of other models and layouts, which are being
-        # swept.
+        # Pause disk writes while erased blocks are removed from the files of other models and layouts. A write to a full disk
+        # makes room by shrinking those same files.
         async with self._blocks.pause_writes():
             sweep = partial(sweep_formats, self._drives, self._files.paths, self._cutoffs, is_whole=self._is_whole)
             tally = await self._run_on_thread(sweep)

@@ -72,9 +72,10 @@ class DiskFloors:
         self._eraser.repeat()
 
     def discard_unnamed(self, records: Sequence[Record]) -> None:
-        """Evict from memory the blocks of these erased disk ``records`` that have no namespace in memory.
+        """Evict the in-memory copies of the erased disk ``records``, if memory does not record their tenant (namespace).
 
-        The erase of a tenant cannot find them there. An example is a pinned prefix that was restored from disk after a restart.
+        An erase selects blocks in memory by their tenant, so it would miss these copies. An example is a pinned prefix that was
+        restored from disk after a restart.
         """
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:

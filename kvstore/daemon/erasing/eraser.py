@@ -26,7 +26,9 @@ _MAX_RETRY_SECONDS = 30.0
 
 
 class Eraser:
-    """Calls ``sweep`` with the erases (floors) that a tier has not applied yet, and retries after errors. Event loop only.
+    """Applies new erases to one storage tier, and retries after errors. Event loop only.
+
+    It passes the erases that the tier has not applied yet to the callback ``sweep``, which removes the data that they cover.
 
     Args:
         describe_obstacle: Returns why a sweep that is running cannot end, or "".

@@ -36,7 +36,9 @@ class FreeMemory:
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._waiting_since: float | None = None
-        self._erases: set[Floor] = set()  # The operator's erases that were known when the current pass of zeroing began.
+        # The operator-requested erases that were known when the current pass of zeroing began. Comparing with this set shows
+        # whether another erase has arrived during the pass.
+        self._erases: set[Floor] = set()
         self._checked_version = 0
         self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle).run
 
@@ -77,7 +79,10 @@ class FreeMemory:
         self._waiting_since = None
 
     async def _zero_free(self, store: Store, blocks: Sequence[int], *, is_awaited: bool) -> list[BlockId]:
-        """Zero those of ``blocks`` that are free, and return those that a writer holds and may not have overwritten."""
+        """Zero those of ``blocks`` that are free, and return those that are allocated but not cached yet.
+
+        The returned blocks may still contain erased data, because their writer may not have overwritten them.
+        """
         step = count_batch_slots(store.layout.block_bytes)
         zeros = SlotBuffer(store.layout, store.layout.block_bytes, step)
         unsealed: list[BlockId] = []

@@ -26,8 +26,8 @@ from kvferry.kvstore.objects.sweep import BucketSweep
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.stamps import SECOND
 
-# How often the bucket's erase ledger is read. That also keeps the access token fresh, so that a lookup seldom waits for the
-# identity provider.
+# How often the list of erases is read from the bucket. These reads also keep the object store's access token fresh, so that a
+# cache lookup seldom waits for the identity provider.
 _SYNC_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
 _START_SECONDS = 2.0
@@ -88,9 +88,10 @@ class BucketFloors:
                 await asyncio.sleep(_SYNC_SECONDS if self.is_current else _RETRY_SECONDS)
 
     async def wait_for_start(self) -> None:
-        """Wait briefly until the bucket's list of erases has been read once.
+        """Wait briefly for the first attempt to read the bucket's list of erases. Call this before caching any blocks.
 
-        An erase that the sidecar learns of later would also drop what it has stored in the meantime.
+        An erase covers all blocks in its scope that were cached before the sidecar learned of it. Learning of an old erase late
+        would therefore drop valid new blocks.
         """
         await wait_for_event(self._has_tried, max(0.0, self._started_at + _START_SECONDS - self._now()))
 
@@ -107,7 +108,8 @@ class BucketFloors:
     def uploading(self, name: str, origin: Origin) -> Iterator[None]:
         """Remember an upload, so that this sidecar can delete the object if it later learns of an erase that covers it.
 
-        The sidecar that scans the bucket for erased objects may finish before this object arrives.
+        Normally one sidecar scans the bucket and deletes erased objects for the whole fleet. That scan can miss an object whose
+        upload is still in flight.
         """
         upload = _Upload(name, origin, self._now())
         while self._uploads and self._uploads[0].started_at < upload.started_at - _RECENT_SECONDS:

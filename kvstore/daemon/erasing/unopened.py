@@ -18,8 +18,9 @@ from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.files import lock_for_sweep
 
-# The sweep of unopened directories starts late, because a client opens its pool right after starting its sidecar. That pool can
-# then erase while it serves, instead of waiting for this sweep.
+# The delay after start-up before erased data is removed from disk directories that no pool has opened. A client opens its pool
+# right after starting its sidecar, and would have to wait for that removal. An open pool instead removes erased data while it
+# serves.
 _START_SECONDS = 1.0
 
 

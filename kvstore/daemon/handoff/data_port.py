@@ -26,7 +26,7 @@ _MAX_PENDING = 1024
 _RETRY_SECONDS = 0.05
 
 _Service = Callable[[socket.socket, Callable[[Reason | Refusal], None]], None]
-"""A handler that gets an accepted connection, and a function to call if it refuses that connection."""
+"""A handler for a data-port connection. It is called with the accepted socket, and a callback for reporting a refusal."""
 
 
 class DataPort:

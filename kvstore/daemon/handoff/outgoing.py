@@ -59,7 +59,10 @@ class Deferred:
         self._is_due = False
 
     def expect(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule the deferred work to run. Doing that now, while the event loop is awake, saves waking it later."""
+        """Start the timer that runs the deferred work, unless it is already running.
+
+        A caller that will add work soon can call this while the event loop is awake, which saves waking the loop later.
+        """
         if not self._is_due:
             self._is_due = True
             loop.call_soon_threadsafe(loop.call_at, (loop.time() // _DEFERRED_SECONDS + 1) * _DEFERRED_SECONDS, self.flush)
@@ -127,9 +130,9 @@ class OutgoingTransfers:
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     on_end: SendObserver = lambda traffic, report, error: None
     external: set[object] = field(default_factory=set, init=False)
-    """The transfers in flight that were started over a rank's hand-off channel instead of by RPC.
+    """The transfers in flight that an engine rank's hand-off state machines have started, instead of an RPC.
 
-    Any thread may change the set.
+    They are listed here so that they count toward ``num_in_flight``. Any thread may change the set.
     """
     deferred: Deferred = field(default_factory=Deferred, init=False)
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
@@ -219,7 +222,7 @@ class OutgoingTransfers:
         return len(self._live) + len(self.external)
 
     def owners(self) -> Collection[OwnerId]:
-        """Return the owners whose blocks a peer may be reading."""
+        """Return the owner IDs under which the source blocks of the outgoing transfers in flight are held."""
         return self._live.keys()
 
     async def quiet(self) -> None:
@@ -275,7 +278,11 @@ class OutgoingTransfers:
         chosen: tuple[BlockId, ...] = (),
         namespace: Namespace = NO_NAMESPACE,
     ) -> _Transfer:
-        """Register a transfer and start opening it. ``chosen`` gives the source blocks if the engine manages allocation."""
+        """Register an outgoing transfer, and start connecting to its target.
+
+        It sends the blocks that ``owner`` holds in the pool. An engine that allocates blocks itself names them in ``chosen``
+        instead.
+        """
         if owner in self._live:
             raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
         self._require_room(ticket.target)
@@ -311,8 +318,9 @@ class OutgoingTransfers:
         async def connect() -> Handoff:
             async with self._connect_locks.setdefault(ticket.target, asyncio.Lock()):
                 if traffic is not TrafficClass.HANDOFF and self.clock.now() < deadline and not engine.is_linked(ticket.target):
-                    # A copy of cached blocks connects first, with the full connect timeout. Within the copy's own short timeout,
-                    # every attempt to connect could fail or settle for a slower transport.
+                    # For a copy of cached blocks between sidecars, connect in a separate step that gets the full connect timeout.
+                    # The copy's own timeout is so short that connecting within it could always fail, or fall back to a slower
+                    # transport.
                     await in_setup_thread(peer, lambda: engine.connect(ticket))
                 if (handoff := try_begin()) is not None:
                     return handoff

@@ -177,7 +177,8 @@ class _Push:
     """
 
     handoff: Handoff | None = None
-    # The transfer's handle if all its blocks are sent at once, in a single frame. Such a transfer needs no ``handoff`` object.
+    # The transport's handle for a transfer that sends all its blocks in a single frame. Other transfers keep their handle in
+    # ``handoff`` instead.
     send: BlockSend | None = None
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None

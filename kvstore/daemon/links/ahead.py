@@ -29,14 +29,16 @@ __all__ = ["LocalRank", "connect_ahead", "sends_to"]
 log = logging.getLogger(__name__)
 
 _LIST_SECONDS = 1.0
-# After this many unchanged listings, the directory is polled _STABLE_FACTOR times less often. That costs nothing, because a new
-# engine takes far longer to start.
+# Once the directory has returned the same node list this many times, it is polled _STABLE_FACTOR times less often. New peers are
+# still found in time, because an engine takes far longer to start than the slower interval.
 _NUM_EQUAL_LISTINGS = 10
 _STABLE_FACTOR = 4
-# Every sidecar fetches the whole node list, so this rate limit makes each do that less often in a large fleet.
+# The most directory entries that a sidecar fetches per second, on average. Each poll returns the whole node list, so polls become
+# less frequent as the fleet grows.
 _NODES_PER_SECOND = 25
-# A peer's links are checked when its nodes or the local ranks change, and then at intervals that double. That retries failed
-# links and keeps working ones from their idle timeout.
+# The first and the longest interval between checks of the connections to a peer. The interval doubles after each check, and
+# starts over when the peer's pools or the local ranks change. A check reconnects failed links, and restarts the idle timeout of
+# working ones.
 _FIRST_VISIT_SECONDS = 1.0
 _MAX_VISIT_SECONDS = 120.0
 _MAX_LINKS_PER_RANK = 256
@@ -116,7 +118,8 @@ class _Ahead:
         self._connector = connector
         self._ranks: list[LocalRank] = []
         self._sidecars: dict[str, _Sidecar] = {}  # The keys are the peers' control addresses.
-        # For each local sender, the peers that it has connected to in advance. They count toward the limits on links.
+        # For each local transfer engine, the peers that it has connected to in advance. They are counted to limit the links per
+        # rank and the file descriptors that such connections use.
         self._linked: dict[Engine, set[NodeAddress]] = {}
 
     def update(self, ranks: list[LocalRank], listing: Iterable[NodeInfo]) -> None:
@@ -169,9 +172,10 @@ class _Ahead:
 
 
 def _group_by_sidecar(listing: Iterable[NodeInfo]) -> dict[str, frozenset[object]]:
-    """Group the pools in the directory that may serve an engine rank's hand-offs by their sidecar's control address.
+    """Return the directory's pools that may take part in an engine's hand-offs, grouped by their sidecar's control address.
 
-    Such pools have no ``worker`` in their entry, whereas a store pool that is in use has one.
+    An entry that sets the field ``worker`` is skipped. A KV store's pool sets that field while it is in use, but an engine rank's
+    transfer pool does not.
     """
     found: dict[str, set[object]] = {}
     for node in listing:

@@ -57,7 +57,8 @@ _ROUND_SECONDS = 0.04
 _DELAY_MULTIPLE = 4
 _CONFIRMING_RATIO = 0.8
 _STARVED_FRACTION = 0.5
-# Once a probe has taken this long, one timed write is enough, so a slow link is loaded no longer than a fast one.
+# Once a link probe has run this long, it stops repeating its bandwidth measurement and uses the samples that it has. This limits
+# how long a probe loads a slow link.
 _BUDGET_SECONDS = 0.3
 # All sidecars must use the same buffer size, epoch, layout and fingerprint for probes, whatever model they serve.
 SCRATCH_BYTES = 16 << 20

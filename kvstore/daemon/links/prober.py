@@ -103,7 +103,8 @@ class Prober:
         self._inbound_activity = ActivityReader(is_sender=False)
         self._outbound_activity = ActivityReader(is_sender=True)
         self._carriers = Carriers()
-        # The local addresses of earlier probes identify the interface when a probe cannot connect.
+        # The local IP addresses that earlier incoming and outgoing probes used. A probe that cannot connect has no address of its
+        # own, so these tell which network interface to report on.
         self._inbound_address = ""
         self._outbound_addresses: dict[str, str] = {}
 

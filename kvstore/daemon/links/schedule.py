@@ -19,7 +19,8 @@ _GRACE_SECONDS = 60.0
 _TRIGGER_SECONDS = 3.0
 _MAX_BORROWED_SECONDS = 12.0
 SEVERE_RATIO = 0.25
-# A slow transfer triggers no probe of a port that was probed this recently, as happens while a router investigates it.
+# A slow transfer normally triggers a probe of its port, but not within this time after the port's last probe. That avoids
+# duplicates while a router is already having the port probed.
 _FRESH_SECONDS = 1.0
 
 

@@ -131,8 +131,8 @@ class LinkService:
         for (peer, rail, _), ratio in slow.items():
             if self._schedule.trigger(peer, rail, ratio):
                 self._has_work.set()
-            # No router has requested probes of this peer, so report a failed transfer and let the routers decide whether to
-            # probe. Only they know how many sidecars already probe the peer.
+            # Transfers to this peer have failed or nearly stopped, but no router has asked this sidecar to probe it. Report a
+            # failed transfer and let the routers decide, because only they know how many sidecars already probe that peer.
             elif ratio < SEVERE_RATIO:
                 self._append(self._transfers, SentTransfer(peer, Path.RDMA.value, 0, 0.0, failed=True))
 
@@ -161,7 +161,7 @@ class LinkService:
             except Exception:  # A bug in a link probe must not end the sidecar.
                 log.exception("internal error in a link probe: %s", logs.shown(peer=order.peer))
         self._schedule.mark_done(order, time.monotonic())
-        await asyncio.sleep(_CHECK_SECONDS / 20)  # Pause, so that a probe order that fails at once cannot cause a busy loop.
+        await asyncio.sleep(_CHECK_SECONDS / 20)  # Pause, so that a probe that fails at once cannot cause a busy loop.
 
     async def _report(self, request: ReportLinks, _: rpc.Call) -> LinkReport:
         now = time.monotonic()

@@ -97,8 +97,8 @@ class TrafficWatch:
         self._rates[route] = history
         if len(self._rates) > _MAX_ROUTES:
             del self._rates[next(iter(self._rates))]
-        # Count a small sample as _MIN_BYTES. Latency dominates its duration, so its real size would make a healthy link look
-        # slow.
+        # If fewer than _MIN_BYTES were sent, compute the rate as if that many had been. Latency dominates the time of small
+        # transfers, so their true rate would make a healthy link look slow.
         rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds
         # The lower quartile stands for the usual rate, so that a noisy route causes few probes.
         ratio = rate / sorted(history)[len(history) // 4] if len(history) >= _MIN_HISTORY else 1.0

@@ -78,7 +78,10 @@ class Announcer:
             await wait_for_event(self._changed, pause)
 
     def _choose_interval(self) -> float:
-        """Return the time until the next announcement. If the directory batches them, all pools renew at the same moments."""
+        """Return the seconds until the pool's directory entry is next renewed.
+
+        If the directory client batches renewals, they are aligned to the clock, so that all pools of the sidecar share one batch.
+        """
         if not getattr(self._directory, "batches_announcements", False):
             return ANNOUNCE_SECONDS
         return ANNOUNCE_SECONDS - asyncio.get_running_loop().time() % ANNOUNCE_SECONDS
@@ -132,8 +135,8 @@ class Reporter:
             self._num_joins = num_joins
             self._check_at = now()
         is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_reported
-        # Check for a backlog before reporting, so that blocks that are stored or evicted during the report wait for the next
-        # interval.
+        # Unprocessed store and evict events make the next step run at once. Check for them before sending the report, so that
+        # events that occur while it is being sent wait for the normal interval.
         is_behind = contents.has_work
         if is_due and now() >= self._report_at and not contents.is_in_doubt:
             await asyncio.sleep(0)
@@ -185,9 +188,10 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # If the directory's digest of this pool's keys is wrong even on a full resync, or twice in a row, the directory does
-            # not list this node yet, so wait before reporting again. A resync that starts with an empty report shows no mismatch,
-            # even if the node is not listed.
+            # The directory's digest of this pool's keys differs from the local one, so all keys will be reported again. Pause
+            # first if this report already started from scratch, or if another mismatch was recent: both suggest that the
+            # directory does not list this node yet. The second test is needed because an empty first report matches even for an
+            # unlisted node.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

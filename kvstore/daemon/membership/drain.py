@@ -84,8 +84,8 @@ class Drain:
     def _count_holders(self) -> int:
         """Return the number of unfinished requests. The engine and the pools see the same ones, so the largest count is used."""
         leases = {migration.lease for migration in self._migrations.values()}
-        # Do not count GPU blocks that a failed GPU-to-GPU load still holds, which are the entries with a ``cause``. They are
-        # freed when the engine exits, so a drain does not wait for them.
+        # Skip the status entries that have a failure ``cause``. They stand for GPU blocks that a failed GPU-to-GPU transfer still
+        # holds. Those are freed when the engine exits, so a drain does not wait for them.
         counts = (sum(each.owner not in leases and not each.cause for each in node.status().holdings) for node in self._pools)
         return max(self._num_requests, *counts)
 

@@ -37,8 +37,8 @@ _TICK_SECONDS = 0.5
 # A sidecar that was frozen for longer than this must catch up with its peers. Its directory entry may have expired, in which case
 # a client's remove_all may have finished without reaching it.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
-# These rates limit the directory entries that a sidecar fetches and the calls that it makes to peers, so that it does both less
-# often in a large fleet.
+# The average rates at which a sidecar may fetch directory entries and call peers. In a large fleet, it keeps to them by polling
+# the directory less often, and by pausing longer between rounds of calls.
 _NODES_PER_SECOND = 25
 _CALLS_PER_SECOND = 100
 _MAX_BATCH_SECONDS = 2.0
@@ -156,7 +156,8 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
-            # Treat the peers of the previous directory listing as seen just now, because they may have left at any time since.
+            # A peer is forgotten _FORGET_SECONDS after ``seen_at``. If it was in the previous directory listing, count from now,
+            # because it may have stayed listed until a moment ago.
             if peer.pools:
                 peer.seen_at = self._now()
             peer.pools = []
@@ -210,10 +211,11 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        # Advance the local clock to the peer's only after sending it the local erases. The peer needs the difference between the
-        # two clocks to convert those erases' timestamps to its own.
+        # Advance the local clock to the peer's only now, after any local erases have been sent to that peer. The peer corrects
+        # their timestamps by the skew between the two clocks, and advancing earlier would hide that skew.
         order.clock.observe(update.clock)
-        # Save received erases before responding. After a crash here, the sender may no longer be there to repeat them.
+        # Save the received erases to disk before responding. If this sidecar crashed and lost them, the sender might no longer be
+        # running to send them again.
         if update.floors:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CALL_SECONDS / 4):
@@ -266,7 +268,8 @@ class Exchange:
         if control == self.control or info.address.incarnation == self._address.incarnation:
             return None
         peer = self._ensure_peer(control, info.sidecar or info.address.node)
-        # The peer has restarted, or its directory entry is stale. Either way, contact it again.
+        # The directory lists another incarnation (the random ID of a sidecar process) than the peer last reported. Either the
+        # peer has restarted or the entry is stale, so contact the peer again to find out.
         if info.address.incarnation != peer.incarnation and peer.is_met:
             peer.is_met = False
             self._changed.set()

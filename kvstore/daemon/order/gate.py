@@ -87,7 +87,7 @@ class Gate:
 
     @property
     def open_format(self) -> str:
-        """The name of the disk files that the pool has open for its current model and layout.
+        """The ID of the set of disk files that the pool has open, made of its first disk directory, model and layout.
 
         It is "" unless all of the pool's disk directories are in service.
         """
@@ -96,7 +96,10 @@ class Gate:
         return self._format_name if is_open else ""
 
     def may_have(self, head: BlockKey) -> bool:
-        """Return whether the pool's disk may have the value that starts at the block ``head``, or may get it from memory."""
+        """Return whether the client's value whose first block has the key ``head`` may be on this pool's disk, now or later.
+
+        A copy in memory counts, because it may still be written to disk. The result is False for a pool without a disk.
+        """
         disk = self._node.disk
         store = self._node.store_or_none
         if disk is None or store is None:
@@ -140,10 +143,10 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Update and return the timestamps of the last put and delete that the pool's disk has missed for good.
+        """Update and return the timestamps of the latest put and delete that can no longer be applied to the pool's disk.
 
-        A disk misses those that the bounded logs overwrite while it is closed or out of service. Its older values may then be
-        stale.
+        The sidecar records puts and deletes in fixed-size logs, which may overwrite entries while the disk is closed or out of
+        service. A value on that disk that is older than these timestamps may therefore have been replaced or deleted.
         """
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
@@ -158,8 +161,9 @@ class Gate:
     def may_lend(self, key: BlockKey) -> bool:
         """Return whether a block in memory may be sent to a peer.
 
-        KV always may. A client's value is withheld if this pool could have missed its replacement or deletion, because the peer
-        may have forgotten that change too.
+        KV blocks may always be sent. A value that a client has stored is withheld if it may have been replaced or deleted without
+        this pool's knowledge. The peer cannot be relied on to reject it, because its fixed-size logs may have overwritten the
+        record of that put or delete.
         """
         order = self._order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
@@ -279,16 +283,23 @@ class Gate:
             return
         if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
-            # Do not record this as an explicit eviction, because that would also delete the disk's own version of the value.
+            # If the disk may have its own version of the value, evict the peer's copy as if for lack of room (NEEDED). An
+            # explicit eviction (ASKED) would delete the disk's version too.
             why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
             store.ask(lambda pool, _: pool.evict((key,), why))
         elif version.stamp:
             self._order.note_put(key, version.stamp)
-        else:  # Mark the value's age as unknown. Without a timestamp, it would later be dated by its write to the local disk.
+        else:
+            # The peer's copy has no put timestamp, so mark its age as unknown. Otherwise a later restore would take the time of
+            # its write to the local disk for that of its put, and make it look newer than it is.
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
-        """Return whether another pool or disk format may hold an older version of a value that the put log has forgotten."""
+        """Return whether an older version of the value with these ``keys`` may be on disk outside this pool's open files.
+
+        It could belong to another local pool, or be in files that no pool has open. The fixed-size log of puts cannot rule that
+        out, because it may have overwritten that version's entry.
+        """
         for pool in self._order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
                 return True
@@ -309,8 +320,9 @@ class Gate:
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A crash may have lost the records of recent puts, so distrust older copies. A version that is in the put log is safe,
-        # because any put that replaced it was synced to disk.
+        # A crash may have lost the records of puts up to ``lost_until``, so an older copy may have been replaced without a trace.
+        # The exception is a copy whose own put is still in the log: a put that replaces a logged one is synced to disk before it
+        # is acknowledged, so its record would have survived.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage

@@ -144,7 +144,8 @@ class OrderService:
         """Record a new erase of ``scope``, and send it to all peers. Return why the peers could not be listed, or ""."""
         exchange = self.exchange
         listing_error = await exchange.refresh_peers()
-        # Synchronize clocks first, because the erase's timestamp must be later than every peer's clock.
+        # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
+        # so its own must be later than every peer's clock.
         await exchange.send_to(exchange.peers.values())
         floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
         self._order.add_floor(floor, floor.stamp)

@@ -23,7 +23,7 @@ _MAX_DISK_FORMATS = 1024
 
 
 class OrderStorage(Protocol):
-    """Keeps the record of puts, deletes and erases across restarts. ``storage.Storage`` implements and documents it."""
+    """The interface for saving the record of puts, deletes and erases across restarts. ``storage.Storage`` implements it."""
 
     started_at: float
 
@@ -127,10 +127,10 @@ class Order:
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
-        """Return the record of the puts and deletes that the disk files ``name`` have missed, and create it if needed.
+        """Return the record of which puts and deletes were never applied to a set of disk files, and create it if needed.
 
-        ``name`` identifies one pool's files for one model and layout. If no saved state mentions them, they hold no timestamped
-        values yet, and so have missed nothing.
+        ``name`` identifies the set: one pool's files for one model and layout. If the sidecar's saved state is fully loaded and
+        has no record for them, they hold no timestamped values yet, so the new record starts as up to date.
         """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
@@ -140,7 +140,7 @@ class Order:
         return self.disk_gaps[name]
 
     def record(self, log: ChangeLog, head: BlockKey, stamp: int, origin: int) -> None:
-        """Record a put or delete that a pool is about to acknowledge. ``stamp`` must be fresh from the clock."""
+        """Log a client's put or delete before the pool acknowledges it. ``stamp`` must be a new timestamp from ``clock``."""
         log.append(head, stamp, origin)
         self.log_id = self.log_id or stamp
         self.last_recorded = stamp
@@ -149,7 +149,10 @@ class Order:
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:
-        """Record the timestamp of the put that wrote a value which a peer has sent."""
+        """Log the original put of a value that was copied from a peer, so that older local versions are recognized as stale.
+
+        Nothing is logged if a put or delete of that value with the same or a later timestamp is already known.
+        """
         if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
             log = self.puts if stamp > self._get_late_limit(self.puts) else self.late
@@ -158,17 +161,23 @@ class Order:
             self.notify()
 
     def may_have_closed_copy(self) -> bool:
-        """Return whether disk files that no pool has open may hold valid values whose puts the bounded log has overwritten."""
+        """Return whether disk files that no pool has open may hold valid values that the log of puts does not list.
+
+        That is possible only once the fixed-size log has begun to overwrite its oldest entries.
+        """
         if not self.puts.horizon:
             return False
         open_formats = {pool.open_format for pool in self.pools}
         return any(name not in open_formats and gaps.applied >= self.puts.own_horizon for name, gaps in self.disk_gaps.items())
 
     def note_horizons(self, log_id: int, horizons: Sequence[int], own_horizons: Sequence[int]) -> None:
-        """Note whether the peers' bounded logs overwrote any puts or deletes before those reached this sidecar.
+        """Detect and record that this sidecar has permanently missed some of its peers' puts or deletes.
+
+        Each sidecar keeps puts and deletes in two fixed-size logs, which can overwrite an entry before it has been sent here.
 
         The arguments come from a peer's message. ``horizons`` has the timestamps of the latest overwritten put and delete of any
-        sidecar, and ``own_horizons`` those of that peer. Call this before adding the message's puts and deletes.
+        sidecar, and ``own_horizons`` those of that peer. Call this before adding the message's puts and deletes to the local
+        logs.
         """
         is_complete = self.storage is None or self.storage.is_complete
         has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
@@ -179,8 +188,8 @@ class Order:
             if horizon > max(log.received, log.fleet_horizon):
                 missed = horizon
             elif own_horizon > max(last_followed, first_stamp):
-                # The peer's log overwrote some of its own puts or deletes before they got here, as when both sides of a network
-                # partition keep writing.
+                # The peer's fixed-size log overwrote some of the peer's own puts or deletes before they were sent to this
+                # sidecar, so record them as missed. That happens when both sides of a network partition keep writing.
                 missed = own_horizon
             log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
             log.fleet_horizon = max(log.fleet_horizon, horizon)
@@ -189,7 +198,8 @@ class Order:
     def receive(self, log_id: int, puts: Rows, deletes: Rows) -> None:
         """Add a batch of puts and deletes from a peer to the local logs.
 
-        Very old ones go to a separate log, so that a returning peer cannot push out newer ones.
+        The logs have a fixed size. Very old entries, as from a peer that was unreachable for long, go to the separate log
+        ``late``, so that they do not overwrite newer entries.
         """
         latest = [0, 0]
         for index, (log, rows) in enumerate(zip(self.logs, (puts, deletes), strict=True)):
@@ -201,7 +211,7 @@ class Order:
         self.followed.advance(log_id, latest)
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
-        """Add puts or deletes to one change log, and advance the clock past their timestamps."""
+        """Add the put or delete records ``rows`` to ``log``, and advance the sidecar's clock past their timestamps."""
         if len(rows):
             latest = int(rows[:, STAMP].max())
             self.clock.observe(latest)
@@ -225,9 +235,10 @@ class Order:
         """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # An erase that arrives late normally also covers what was stored until it arrived, because copies between tiers hide a
-        # block's age. There are two exceptions. A client's remove_all concerns only values, which carry exact timestamps. And
-        # while a state file is unread, that file may show that the erase was applied long ago.
+        # Normally the erase covers everything in its scope that was stored here until now, because a block that was just copied
+        # from another tier may hold older data. In two cases it covers only what was stored before it was issued. One is a
+        # client's remove_all, which deletes only values, and those carry the exact time of their put. The other is that a saved
+        # state file is still unread, because that file may show that this sidecar applied the erase long ago.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

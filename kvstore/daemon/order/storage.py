@@ -39,20 +39,21 @@ _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
 # The state file is rewritten at this interval with the current timestamp, so that a restarted sidecar's clock can resume from it.
 _CLOCK_SECONDS = 60
-_MERGE_ROWS = 4096  # Merging this many saved changes blocks the event loop for about 2 ms.
+# Saved put and delete records are loaded in batches of this size, each of which blocks the event loop for about 2 ms.
+_MERGE_ROWS = 4096
 # The log file in the sidecar's socket directory keeps the records of this many puts, and of as many deletes.
 _RECENT_RECORDS = 1 << 15
 
 
 @dataclass(eq=False)
 class _Copy:
-    """One directory's copy of the state file, which has the erases, and of the log of puts and deletes.
+    """Tracks what is saved in one directory: a state file with the erase records, and a log file of puts and deletes.
 
     Attributes:
         is_ours: The sidecar has locked the directory, and may write to it.
         ends: The position in the in-memory logs of puts and of deletes up to which the copy is durable.
         log_bytes: The size of the log file, or 0 if it must be written afresh.
-        lease_end: The timestamp, as saved in the log file, until which puts may be acknowledged without a sync.
+        lease_end: The timestamp, as saved in the log file, until which puts may be acknowledged before their records are synced.
         summary: A summary of the state that was last written. The state file is rewritten when the current one differs.
     """
 
@@ -81,7 +82,10 @@ class RecentChanges:
         self._slots = [0, 1]
 
     def resume(self, slots: Rows) -> None:
-        """Continue writing the ring file after the previous process's records, whose ``slots`` are given oldest first."""
+        """Set the ring file's write positions to just after the last put and delete that the previous sidecar process recorded.
+
+        ``slots`` has the positions of that process's records in the file, oldest first.
+        """
         for parity in (0, 1):
             if len(used := slots[slots % 2 == parity]):
                 self._slots[parity] = int(used[-1]) + 2
@@ -174,7 +178,7 @@ class Storage:
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
 
     def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
-        """Write a put or delete to the socket directory at once, so that its record survives a crash of the process."""
+        """Record a put or delete in the log file in the sidecar's socket directory now, so that it survives a process crash."""
         self.recent.add(head, stamp, is_delete=is_delete)
 
     def hurry(self) -> None:
@@ -210,9 +214,10 @@ class Storage:
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
     async def save_last(self, swept_version: int) -> None:
-        """Save the final state at a clean stop.
+        """Save the records of puts, deletes and erases one last time, at a clean shutdown.
 
-        ``swept_version`` is the version of the erase records that the disks have applied.
+        ``swept_version`` is the value that the erase list's change counter had when the disks finished removing erased data, or
+        -1. If the counter still has that value, the saved state says that no erased data is left on the disks.
         """
         order = self._order
         order.lease.last_put = 0
@@ -235,10 +240,11 @@ class Storage:
         order.lease.update(order.clock.stamp(), are_puts_saved=copy.ends[0] >= order.puts.own_end)
 
     def _take_over_lease(self) -> None:
-        """Work out up to which timestamp a crash of the previous process may have lost the records of puts.
+        """Work out up to which timestamp a crash of the previous sidecar process may have lost the records of puts.
 
-        A *lease* is a saved period in which puts may be acknowledged without a sync, and a clean stop closes it. If it is still
-        open, its puts count as lost, unless the log file in the socket directory has their records.
+        To avoid a disk sync for each put, a sidecar saves a *lease*: a time until which it may acknowledge puts without syncing
+        their records. A clean shutdown marks the lease as closed. If the previous process left it open, the records from that
+        period count as lost, unless the log file in the socket directory has them.
         """
         order = self._order
         end = self._earlier_lease_end
@@ -307,8 +313,8 @@ class Storage:
             self.recent.resume(slots)
             if state is None or state.boot_id == self._boot_id:
                 self._recent_since = int(rows[0, STAMP])
-            # If the bounded logs of puts and deletes are full, load the disks' log files first. If they came last, their older
-            # entries would push out the newer ones from the socket directory's file.
+            # The log file in the socket directory has the newest puts and deletes. If the fixed-size logs in memory are full,
+            # load it after the disks' log files, whose older entries would otherwise overwrite its newer ones.
             if any(each.horizon for each in self._order.logs):
                 await self._wait_until(lambda: self._has_tried(self._copies.values()), _FULL_LOG_SECONDS)
         async with self._merging:
@@ -363,8 +369,9 @@ class Storage:
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # Save whenever a quarter of the log of puts or deletes has been overwritten. The state file says how far each disk has
-        # applied that log, and the log must still reach back to that point after a restart.
+        # Rewrite the state file each time that the ring buffer of puts or of deletes advances by a quarter. The file says up to
+        # which entry each disk is current. If that entry had been overwritten by the time of a restart, the disk would seem to
+        # have missed puts or deletes.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps

@@ -31,8 +31,8 @@ class Sweeper:
         self._logs = (*node.order.logs, node.order.late)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
-        # The scopes, such as a tenant or a model, that were erased again while their blocks were being removed. The next pass
-        # adds to their count of erased blocks instead of resetting it.
+        # The scopes, such as a tenant or a model, for which a second erase arrived while the first was still removing blocks.
+        # Their reported count of erased blocks covers both erases, instead of restarting from 0.
         self._overtaken: set[Scope] = set()
         self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
         self._order.on_floor.append(self._void_writes)
@@ -159,7 +159,11 @@ class Sweeper:
                 gaps.applied = max(gaps.applied, min(left.values()) - 1) if left else started
 
     async def _remove_from_disk(self, disk: DiskTier, index: DiskIndex, stamps: dict[BlockKey, int]) -> dict[BlockKey, int]:
-        """Durably delete from disk the values older than their timestamps in ``stamps``. Return those that are still in use."""
+        """Durably delete outdated values from disk.
+
+        ``stamps`` maps the key of each value's first block to the time of its latest put or delete, and a disk copy from before
+        that time is outdated. Return the entries whose copy could not be deleted yet, because it is in use.
+        """
 
         def has_old_record(head: BlockKey) -> bool:
             record = index.get(head)
@@ -179,7 +183,10 @@ class Sweeper:
         return {head: stamps[head] for head in dead if has_old_record(head)}
 
     def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
-        """Return the timestamp of each key in a slice of a change log, except for the changes that this pool has made itself."""
+        """Read one batch from a log of puts or deletes, and return the timestamp of each affected value by its first block's key.
+
+        The puts and deletes that this pool has made itself are left out.
+        """
         rows, origins = changes.read(start, min(start + _SLICE, end))
         rows = rows[origins != self._node.gate.origin]
         return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))

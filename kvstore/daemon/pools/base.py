@@ -206,7 +206,7 @@ class BasePool:
         # failed.
         self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple
         self.mappings = Mappings()
-        # This event is set while a worker that has left may still access the blocks that it held.
+        # This event is set while some blocks cannot be reused, because the process of a detached worker may still access them.
         self.has_fences = asyncio.Event()
         self.refusals = Refusals()
         self.lifecycle = Lifecycle()
@@ -223,7 +223,8 @@ class BasePool:
         # so this stays True after a failure to grow.
         self._may_lack_arena = False
         self._num_sessions = 0
-        # The readers of detached workers' page reports. They are kept until their threads have exited.
+        # The closed readers of the shared-memory rings in which workers, now detached, reported their written KV pages. They are
+        # kept until their threads have exited, so that closing the pool can join those threads.
         self._closed_readers: list[DoorbellReader] = []
         # Wakes the task that frees the blocks of expired incoming transfers and read leases.
         self._new_deadline = asyncio.Event()
@@ -367,7 +368,10 @@ class BasePool:
             raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
 
     def serves(self, store: Store) -> bool:
-        """Return whether the sidecar may allocate in ``store``: it is in use by a worker that does not allocate for itself."""
+        """Return whether the sidecar may allocate blocks in ``store``.
+
+        It may if that is the pool's current block store, and a worker is attached that leaves allocation to the sidecar.
+        """
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
     def receive(self, request: Receive) -> Grant:
@@ -382,7 +386,8 @@ class BasePool:
         self._loop = asyncio.get_running_loop()
         while True:
             self._new_deadline.clear()
-            # With the next check set to infinity, any deadline that another thread adds during this pass wakes this task again.
+            # Other threads wake this task only for a deadline that is earlier than ``_next_sweep``. Set that to infinity during
+            # the pass, so that no deadline that is added meanwhile is missed.
             self._next_sweep = math.inf
             seconds = store.expire(self.pushes.owners()) if (store := self.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)

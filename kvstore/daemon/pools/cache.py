@@ -75,8 +75,8 @@ class CachePool(BasePool):
         self.order.pools.append(self.gate)
 
     def describe(self) -> NodeInfo:
-        # Leave ``worker`` out of the directory entry for an engine such as vLLM, because routers would call it over gRPC. Such an
-        # engine is announced in the entry's ``engine`` field.
+        # Routers send gRPC requests to the ``worker`` in a directory entry. An engine that allocates its own blocks, such as
+        # vLLM, does not serve those, so it is listed in the entry's ``engine`` field instead.
         worker = attached if (attached := self.worker_or_none) and not attached.gives_blocks else None
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
 
@@ -196,7 +196,7 @@ class CachePool(BasePool):
     def is_being_deleted(self, key: BlockKey) -> bool:
         """Return whether a lookup that starts at ``key`` must miss, because that block is being deleted.
 
-        The block's writer may still read it back.
+        The result is False while the client that wrote the block still holds it, so that this client can read it back.
         """
         if not self._deletions.is_pending(key, self.clock.now()):
             return False
@@ -204,7 +204,10 @@ class CachePool(BasePool):
         return block is None or block.writer is None
 
     def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
-        """Let readers find ``keys`` again after a deletion, except for blocks whose deletion still waits for earlier readers."""
+        """Stop hiding ``keys`` from lookups, now that an attempt to delete their blocks has ended.
+
+        Blocks that could not be deleted because they are in use stay hidden, so that new readers do not delay the next attempt.
+        """
         stored = store.ask(lambda pool, _: pool.stored())
         waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
         self._deletions.end(key for key in keys if key not in waiting)

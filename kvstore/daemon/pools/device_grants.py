@@ -60,7 +60,8 @@ class DeviceGrants:
         self._clock = clock
         self._windows = windows
         self._settled = settled
-        # The offset and length of the whole KV cache, as the arrays that the native core takes.
+        # The byte range that each incoming transfer opens for writing, which is the whole KV cache. The C++ transport takes it as
+        # an array of offsets and an array of lengths.
         self._whole: Any = np.zeros(1, np.uint64), np.full(1, self.layout.pool_bytes, np.uint64)
         self._lock = threading.Lock()
         self._table = GrantTable(self.layout)

@@ -54,7 +54,7 @@ class JointWrites:
     def __init__(self, node: CachePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
         self._release = release
-        # A chain of keys can have several writes, because two engines may store the same blocks at once.
+        # The unfinished writes, by their block keys. Each entry is a list, because two engines may store the same blocks at once.
         self._by_keys: dict[tuple[BlockKey, ...], list[_Write]] = {}
         self._by_writer: dict[OwnerId, _Write] = {}
         self._numbers = count(1)

@@ -135,7 +135,7 @@ class GrantNumbers:
 
 @dataclass(slots=True)
 class GrantLedger:
-    """Keeps grants consistent with their blocks and with the byte ranges that are open for peers' writes.
+    """Reserves and frees the blocks of incoming transfers (grants), and opens and closes their memory for peers' writes.
 
     A grant is a peer's time-limited right to write given blocks. Use this class under the block store's lock.
 
@@ -143,8 +143,8 @@ class GrantLedger:
         on_checked: Called outside the lock with the checksums of a grant's received pages.
         unadopted: Grants whose blocks the worker has not taken over yet, by owner.
         failures: The errors of recently failed grants.
-        running: The checksums in progress, by grant and writer.
-        due: The checksums that the store must finish once it has released its lock.
+        running: The checksums that are being computed as pages arrive, by grant and sending rank.
+        due: The checksum computations that the block store must finish once it has released its lock.
     """
 
     layout: Layout

@@ -56,7 +56,8 @@ class Lookups:
         self._position = -1
         self._is_behind = asyncio.Event()
         self._recent: deque[tuple[float, Lookup]] = deque(maxlen=_MAX_LOOKUPS)
-        self._chains: deque[tuple[RequestId, bytes]] = deque()  # The concatenated keys of recent lookups.
+        # The request ID and the concatenated block keys of each recent cache lookup, oldest first.
+        self._chains: deque[tuple[RequestId, bytes]] = deque()
         self._chain_bytes = 0
         self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
 
@@ -171,7 +172,7 @@ class Lookups:
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
     def _apply_journal(self, store: Store) -> int:
-        """Update the record of miss causes from the pool's next store and evict events, and return their number.
+        """Read the pool's next batch of store and evict events, which later explain cache misses, and return how many were read.
 
         If the pool's event log has overflowed, skip to its end and return the maximum batch size, so that the caller polls again
         at once.

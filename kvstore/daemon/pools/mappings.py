@@ -22,15 +22,16 @@ _TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)
 class Mappings:
     """Tracks which engines (members) of a shared pool may still have its memory mapped. Event loop only.
 
-    Each worker gets a descriptor of the memory with a numbered file lock, and replaces that lock with one that identifies its
-    engine. A worker of an earlier release does not, so its lock counts for every engine that was waiting for a descriptor when
-    the lock was taken.
+    A file lock on the shared memory signals that a worker can still access it. The sidecar gives each worker a descriptor that
+    holds an anonymous lock, and the worker replaces that lock with one that identifies its engine. A worker of an earlier release
+    keeps the anonymous lock, which is attributed to every engine that was waiting for a descriptor when it was taken.
     """
 
     def __init__(self) -> None:
         self._arena: Arena | None = None
         self._numbers = count(arena_locks.FIRST_UNCLAIMED)
-        # Maps each file lock on the pool's memory whose holder has not identified itself to the engines that may hold it.
+        # A worker holds a numbered file lock for as long as it can access the pool's memory. For each lock that does not identify
+        # the worker's engine, this has the engines to which the worker may belong.
         self._unclaimed: dict[int, frozenset[int]] = {}
         self._waiting: set[int] = set()
         self._num_expected = 0  # Counts the workers that have attached, but have not requested the pool's memory descriptor yet.
@@ -73,8 +74,9 @@ class Mappings:
     def is_mapped(self, membership: int) -> bool:
         """Return whether a worker of the engine with the number ``membership`` may still access the pool's shared memory."""
         numbers = [number for number, members in self._unclaimed.items() if membership in members]
-        # Check the anonymous file locks before the engine's own. A worker takes its engine's lock before it drops the anonymous
-        # one, so this order cannot miss both.
+        # A file lock signals that a worker can still access the memory. Each worker starts with an anonymous lock, takes its
+        # engine's lock, and then drops the first. Checking the locks in that same order cannot miss a worker that is just
+        # switching.
         return any(map(self._is_locked, (*numbers, membership)))
 
     def _is_locked(self, number: int) -> bool:

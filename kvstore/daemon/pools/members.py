@@ -74,8 +74,9 @@ class Members:
             self._engines[worker.engine_id] = engine
         self._node.mappings.expect(engine.membership)
         try:
-            # Tell only a store's workers the number of their engine. They put it into the IDs under which they hold blocks,
-            # whereas a prefill or decode worker gets those IDs from the router.
+            # A KV store's workers get their engine's membership number. They include it in the owner IDs of their blocks, so that
+            # the sidecar knows which blocks to free when the engine leaves. A prefill or decode worker gets 0, because its owner
+            # IDs come from the router.
             names_holds = worker.engine_id or worker.role is Role.STORE
             yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:

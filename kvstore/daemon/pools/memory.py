@@ -150,10 +150,10 @@ class PoolMemory:
         return PoolGeneration(regions, store, engine, receiver)
 
     def require_rdma(self) -> None:
-        """Raise ConfigError if no NIC could access device memory, now or once its port is up.
+        """Raise ConfigError unless the sidecar has an RDMA port for GPUDirect, or could use one that comes up later.
 
-        A rank that is refused because the kernel has no RDMA subsystem yet asks again to register its GPU cache once there is
-        one.
+        It also raises if the kernel's RDMA subsystem is not loaded yet. The engine rank then repeats its request to register its
+        GPU cache once the subsystem is there.
         """
         if not (self.adapters or (self.adapters.is_following and has_rdma_stack())):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
@@ -162,11 +162,11 @@ class PoolMemory:
     def open_device(
         self, node: BasePool, identity: Identity, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]
     ) -> Iterator[DeviceMemory]:
-        """Register a KV cache in dma-bufs, and yield its sender and receiver. Raises KvferryError if it cannot.
+        """Register a GPU KV cache, given as dma-bufs, for RDMA and yield its sender and receiver. Raises KvferryError on failure.
 
-        It has protection domains of its own, so its rkeys are useless on the queue pairs of the pool's host memory. Leaving the
-        context destroys those domains with their queue pairs and registrations. Before that, the caller must close the result's
-        ``grants``, which fails its incoming transfers.
+        The GPU cache gets its own protection domains, so its rkeys are invalid on the queue pairs of the pool's host memory.
+        Leaving the context destroys those domains with their queue pairs and registrations. Before that, the caller must call
+        ``grants.close`` on the yielded object, which fails the unfinished incoming transfers.
         """
         if not self.adapters.is_following:
             self.require_rdma()
@@ -275,8 +275,9 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
     If the policy allows only RDMA, transfers fail until a port comes up. In that case, a port that is already up but cannot be
     used raises KvferryError.
     """
-    # Test the RDMA ports with one page first, because testing with all of the pool's memory pins it twice. Do that only after a
-    # failure, to find the ports that fit the locked-memory limit.
+    # Find the usable RDMA ports by registering a single page, because a trial with the whole pool would pin its memory twice.
+    # Only if the real registration then fails, repeat the trial with the whole pool, to find the ports that fit the locked-memory
+    # limit.
     for sample in (arena.array[: mmap.PAGESIZE], arena.array):
         try:
             ports = allowed_ports(policy, sample, settings)

@@ -32,7 +32,8 @@ class StorePlacement:
         self._gpu_nodes[request.local_rank] = own[0] if own else None
         self._arrivals[request.local_rank].set()
         nodes = find_nodes(request.pci_address, is_shared=True)
-        # If several engines share the pool, a GPU of every engine uses each part of it, so no NUMA node is best for a part.
+        # Normally each rank's share of the pool is placed on the NUMA node of that rank's GPU. If several engines share the pool,
+        # each share is used by one GPU of every engine, so no node is best for it.
         has_several_engines = request.num_store_ranks > request.tp_size
         if not own or has_several_engines or request.is_store_block_major:
             return nodes

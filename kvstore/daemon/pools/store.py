@@ -144,9 +144,10 @@ class Store:
         *,
         replaces: OwnerId | None = None,
     ) -> Acquired:
-        """Allocate blocks without a deadline, reusing the cached prefix.
+        """Give ``owner`` the cached prefix of ``keys`` and enough new blocks to total ``blocks``, until it releases them.
 
-        Repeated failures may preempt an incoming transfer that appears deadlocked.
+        Raises OutOfBlocksError if the pool has no room. If that keeps happening, an incoming transfer that appears deadlocked may
+        be aborted to free its blocks.
         """
         done: list[GrantId] = []
         try:
@@ -199,10 +200,10 @@ class Store:
             return any(map(self._is_void, self._void))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Release the owner's blocks, or revoke the incoming transfer into them if the owner has not taken them over yet.
+        """Release the blocks that ``owner`` holds. If they still belong to an incoming transfer, cancel that transfer instead.
 
-        Blocks that another process may still access stay reserved. ``wanted`` says that a request is about to acquire the blocks,
-        which defers the enforcement of quotas until then.
+        Blocks that another process may still access stay reserved. Set ``wanted`` if a request is about to acquire the same
+        blocks, so that they are not evicted in between to enforce their tenant's quota.
         """
         with self._lock:
             self._pool.pass_time(self._clock.now())
@@ -321,7 +322,7 @@ class Store:
             return self._pool.find(keys)
 
     def peek(self, key: BlockKey) -> Block | None:
-        """Return a live view of the block cached under ``key``, or None."""
+        """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""
         with self._lock:
             return self._pool.stored().get(key)
 
@@ -517,7 +518,7 @@ class Store:
         self._finish_checksums()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """Record that no write is in flight any more for an incoming transfer whose memory was closed to the peer."""
+        """Record that the peer's last write for an incoming transfer has drained, after its write access was withdrawn."""
         with self._lock:
             done = self._ledger.apply(self._grants.quiet(grant, epoch))
         self._notify(done)
@@ -596,7 +597,7 @@ class Store:
                 on_done(checksums)
 
     def _checked(self, grant: Grant, source: Layout | None, checksums: Sequence[int]) -> None:
-        """Compare the checksums of the received pages with the writer's."""
+        """Pass on the checksums of an incoming transfer's received pages, to be compared with those that the sender computed."""
         with self._lock:
             done = self._ledger.apply(self._grants.checked(grant.grant, grant.epoch, checksums, source))
         self._notify(done)

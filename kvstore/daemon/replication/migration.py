@@ -167,7 +167,8 @@ class Migration:
                 async for ticket in tickets:
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
                     if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
-                        # The deletes and erases that the successor has just sent show that this prefix must not be migrated.
+                        # Skip the prefix, because it was or may have been replaced, deleted or erased. Check that only now,
+                        # because the target node may have sent new records of deletes and erases before it responded.
                         return 0
                     if missing:
                         await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)

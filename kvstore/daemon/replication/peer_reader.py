@@ -139,8 +139,8 @@ class PeerReader:
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
-        # Read a range of more than half the pool from a single peer, because it is too large to allocate for several transfers at
-        # once.
+        # Normally the range is split among several peers. If it exceeds half of the local pool, use only one, because the pool
+        # may lack the blocks for several such transfers at once.
         pace = self._node.costs
         is_large = end - first > reading.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
@@ -200,8 +200,9 @@ class PeerReader:
             # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
             if num_missing:
                 peer = stripe.peer
-                # Only the peer that sends the first range may read it from its disk, because a restore needs the preceding
-                # blocks. Reporting no time saved keeps the other peers from trying.
+                # ``saved`` is the prefill time per block that this read saves, from which the peer decides whether reading its
+                # disk is worthwhile. Send 0, which rules the disk out, unless the keys start at the prompt's first block: a
+                # restore from disk needs all preceding blocks.
                 saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)
@@ -219,7 +220,7 @@ class PeerReader:
             return len(keys) - there
 
     async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
-        """Return the peers that have more than ``stored`` leading blocks, longest prefix first."""
+        """Return the peers that cache more of the prefix ``keys`` than the ``stored`` local blocks, longest prefix first."""
         now = self._clock.now()
         self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
         if _DIRECTORY in self._cooldowns:
@@ -235,7 +236,7 @@ class PeerReader:
             self._start_cooldown(_DIRECTORY, error if isinstance(error, KvferryError) else timeout)
             return []
         known = {address: info for address, info in self._listing.items() if address not in self._cooldowns}
-        self._random.shuffle(replicas)  # Spread the load over equivalent peers.
+        self._random.shuffle(replicas)  # Shuffle before the stable sort, so that reads are spread over peers that rank equally.
         ours = self._node.describe()
         pace = self._node.costs
         return [

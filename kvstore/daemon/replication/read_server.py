@@ -24,7 +24,8 @@ __all__ = ["ReadServer"]
 
 _MAX_READ_SECONDS = 10.0
 _MAX_READS = 32
-# A source counts as busy from this many concurrent transfers on, at which a 16 MiB read takes 2.4 times as long.
+# With this many outgoing transfers in flight, the pool counts as busy, so prefixes that peers read from it are replicated sooner.
+# At that load, a 16 MiB read takes 2.4 times as long.
 _BUSY_TRANSFERS = 3
 # Fraction of the reader's deadline that disk reads may use. The rest is left for sending.
 _DISK_SHARE = 0.5

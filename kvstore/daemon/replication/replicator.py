@@ -116,7 +116,7 @@ class Replicator:
 
     async def _replicate(self, hot: HotPrefix) -> None:
         store = self._node.last_generation.store
-        # Include the ancestors, because readers may have requested only a suffix.
+        # Replicate the prefix from its first block. ``hot.keys`` has only the blocks that peers read, which may start later.
         keys = store.ask(lambda pool, _: prompts.keys_up_to(pool, hot.keys[-1]))
         if not keys:
             return

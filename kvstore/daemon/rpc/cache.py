@@ -118,7 +118,7 @@ class CacheServices:
         ]
 
     def create_work(self) -> list[Coroutine[None, None, None]]:
-        """Return the background work, which runs until cancelled."""
+        """Return the coroutines of the cache pool's background tasks, each of which runs until cancelled."""
         parts = (
             self.members,
             self._reporter,
@@ -133,10 +133,10 @@ class CacheServices:
         return [part.run() for part in parts if part is not None]
 
     def forget(self, owner: OwnerId) -> None:
-        """Clean up after an owner that is releasing its blocks.
+        """Clean up after the request or client call ``owner``, which is releasing its blocks.
 
-        This cancels its restore, its write with other ranks and the timing of its prefill. If it has asked to retain its blocks,
-        they are protected on disk too.
+        This cancels its pending restore, abandons any blocks that it was writing jointly with other ranks, and stops timing its
+        prefill. If it has asked for its blocks to stay cached for some time, they are also protected from disk eviction.
         """
         if self.keeper is not None:
             self.keeper.retain(owner)
@@ -207,15 +207,15 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        # Do not wait for this put's record to reach a disk. A client stores a value with the Seal RPC only after deleting the old
-        # version, and that delete is already durable.
+        # Timestamp the client's new value, but do not wait for the record of this put to reach a disk. A crash cannot bring the
+        # old version back, because a client that uses the Seal RPC has already deleted that version durably.
         if is_value:
             self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
-    # The following handlers serve clients that copy already computed blocks. They are not timed as prefills, because a copy would
-    # make recomputing look faster than any read from a peer.
+    # The following handlers serve clients that copy already computed blocks into or out of the pool. Their durations are left out
+    # of the estimate of prefill time: copying is so fast that recomputing would always seem cheaper than reading from a peer.
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         """Serve Lease: restore and hold a cached prefix for reading.
@@ -249,8 +249,8 @@ class CacheServices:
                 await self._pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = Named(request.names, request.shard_salts) if request.names else None
-            # Do not wait for a busy store if ``after`` is set. The caller is then an engine that reads a hybrid model's sliding
-            # window or recurrent state, and would rather recompute it.
+            # Normally the call waits if the pool lacks free blocks or a tier is slow. It misses instead for a hybrid model's
+            # sliding window or recurrent state (``request.after`` is set), which the engine would rather recompute.
             held = await self._restorer.acquire(
                 wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
             )
@@ -264,8 +264,8 @@ class CacheServices:
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            # If the value was replaced during the lease, return only its first block, because the others belong to the old
-            # version.
+            # A client replaced the value while this call was waiting. Return only the first block, which has the new header,
+            # because the other blocks were looked up from the old version's header.
             return held.blocks[:1]
         return held.blocks
 
@@ -326,8 +326,8 @@ class CacheServices:
         async with _limit_wait():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
-            # Save the delete's record on the working drives before raising. A client that is replacing the value goes on with its
-            # put despite the failed drive.
+            # A drive is out of service. Still save the record of the delete on the working drives, because a client that deletes
+            # a value in order to replace it ignores this error and stores the new version.
             except PeerUnavailableError:
                 if storage is not None:
                     await storage.save()
@@ -339,8 +339,8 @@ class CacheServices:
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
-        # Delete nothing, only to wait for the disk to open. That fails if a disk directory is out of service, in which case the
-        # listing would be incomplete.
+        # Deleting an empty list of keys waits until the disk tier is open. It also raises if a disk directory is out of service,
+        # which prevents an incomplete listing.
         await self._delete_blocks((), call)
         catalog = Catalog(node.last_generation.store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
         heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
@@ -412,11 +412,11 @@ class CacheServices:
             self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
 
     async def _prepare_seal(self, request: Seal) -> bool:
-        """Validate a Seal or Commit RPC, which caches written blocks, and return whether it stores a client's new value.
+        """Validate a Seal or Commit RPC, which caches written blocks, and return whether they are a client's new value.
 
-        If so, remove the value's earlier versions.
-
-        The caller must cache the blocks without awaiting anything first, or an earlier version could return in between.
+        A value is data that a client stores under a key of its own choice. For a new value, this also removes any earlier version
+        from memory and disk. The caller must then cache the blocks without awaiting anything, or another task could restore an
+        earlier version in between.
         """
         # Validate the keys, because a single malformed one would make the directory reject this node's whole inventory.
         if set(map(len, request.keys)) - {KEY_BYTES}:

@@ -82,7 +82,9 @@ class Catalog:
         return tuple(reversed(chain)) if stop is None else ()
 
     async def find_evictable(self, digits: str) -> BlockKey | None:
-        """Return the key from which to evict the prefix named by ``digits``: its first block that no other prefix shares.
+        """Return the key of a prefix's first block that no other prefix shares, which is where evicting that prefix starts.
+
+        ``digits`` are the leading hex digits of the prefix's last key.
 
         Raises ConfigError if the prefix has a hard pin, which forbids eviction.
         """
@@ -116,9 +118,10 @@ class Catalog:
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the sliding-window and recurrent-state blocks in memory that are useless once ``firsts`` are evicted.
+        """Return the keys of a hybrid model's sliding-window and recurrent-state blocks to evict with the KV blocks ``firsts``.
 
-        Evicting descendants does not find them all: a window that continues a shorter prefix's window descends from that shorter
+        These are the blocks in memory that serve only prefixes which contain one of ``firsts``. They are not all descendants of
+        ``firsts`` in the prefix tree, because a window that overlaps a shorter prefix's window is linked under that shorter
         prefix.
         """
         tails = dict(self._pool.tree.tails) if firsts else {}
@@ -182,7 +185,10 @@ class Catalog:
         return StoredPrompts(tuple(listed), total)
 
     async def _find_ends(self, wanted: ListPrompts) -> dict[BlockKey, Entry]:
-        """Return the last block of each prefix that passes the filters of ``wanted``. The caller applies the filter by key."""
+        """Return the last block of each stored prefix that passes the filters of the listing request ``wanted``.
+
+        The request's filter on a key's leading hex digits is left to the caller.
+        """
         pool = self._pool
         ends = dict[BlockKey, Entry]()
 
@@ -246,7 +252,7 @@ class Catalog:
         return found
 
     async def _scan(self, pattern: KeyPattern | None = None) -> AsyncIterator[Slots]:
-        """Yield the used slots on disk, or those whose keys have ``pattern``, in chunks."""
+        """Yield the numbers of the occupied disk slots in chunks, limited to keys that match ``pattern`` if it is given."""
         for slots in map(self._disk.slots.list_used, self._disk.slots.list_chunks()):
             yield slots if pattern is None else pattern.select(self._disk, slots)
             await asyncio.sleep(0)
@@ -258,7 +264,7 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return ``first`` if it is an ordinary KV block's key.
+        """Map the block key ``first`` to the key of an ordinary KV block. An ordinary block's key maps to itself.
 
         For a block of a hybrid model's sliding window or recurrent state, return the last key of the prefix that it belongs to,
         or None if that is unknown.

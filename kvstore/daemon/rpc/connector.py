@@ -63,7 +63,8 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._answers: dict[RequestId, dict[_Key, Answer | None]] = {}
-        # The hand-off name and the answers of each tracked request, oldest first.
+        # One entry for each tracked request for KV, oldest first: its hand-off's name and that hand-off's table of answers. It
+        # decides which hand-offs are forgotten when the history is full.
         self._history: deque[tuple[RequestId, object]] = deque()
 
     def track(self, rank: int, request: Request, ticket: Ticket | None, reply: Reply) -> Reply:
@@ -80,7 +81,8 @@ class Outcomes:
             request.number,
             request.first_block,
         )
-        # A repeated request means that the hand-off's name is being reused, so start a new record.
+        # If the same ranks have already requested this part of the KV under this name, a new hand-off is reusing the name.
+        # Discard the old hand-off's answers.
         if (answers := self._answers.get(request.name)) is None or key in answers:
             answers = self._answers[request.name] = {}
         if ticket is not None:
@@ -163,7 +165,7 @@ class ConnectorService:
         self._outcomes = Outcomes()
         self._log = HandoffLog()
         self._ticker = Ticker()
-        self._ranks: dict[int, _Rank] = {}  # The keys are local rank numbers.
+        self._ranks: dict[int, _Rank] = {}  # The engine ranks that have registered with this sidecar, by local rank number.
 
     def inbound_handlers(self) -> rpc.Handlers:
         """Return the handlers for peers and routers."""

@@ -197,5 +197,6 @@ async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterat
     except BaseException:
         store.release(owner)
         raise
-    # Notify the engine before releasing the blocks. The release still precedes any call that the engine makes in response.
+    # Defer the release of the blocks, so that the engine first gets the end of this stream, which tells it that the KV has
+    # arrived. The release still runs before any RPC that the engine sends in response.
     asyncio.get_running_loop().call_soon(store.release, owner)

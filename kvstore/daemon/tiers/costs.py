@@ -20,7 +20,8 @@ _DECAY = 0.98
 _MAX_PEERS = 256
 # The maximum number of prefills being timed. The oldest is dropped, such as that of a client that has crashed.
 _MAX_TIMED = 4096
-# The initial prefill estimate is high enough that every read looks worthwhile.
+# The assumed prefill time per block until one has been measured. It is so high that reading a cached block always seems faster
+# than recomputing it.
 _COMPUTING_SECONDS = 1.0
 _COMPLETE = "complete"
 
@@ -58,7 +59,7 @@ class CostModel:
         # Each peer's read time per block, least recently read peer first.
         self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()
         self._started: dict[OwnerId, float] = {}
-        # The owner that most recently finished computing blocks, and when.
+        # The owner ID of the request that most recently finished computing blocks, and the time at which it did.
         self._filled: tuple[OwnerId | None, float] = None, -math.inf
         # When a request other than the most recent one last finished computing blocks. It shows whether two prefills overlapped,
         # which makes their timing useless.

@@ -117,7 +117,8 @@ class DiskTier:
         self._numbers = 0
         self._has_timed_out = False  # Set if a restore has timed out and the disk has not responded since.
         self._is_disabled = False
-        # Why the disk tier has failed. After a reopening, it stays set until the first pending blocks are written.
+        # Why the disk tier has failed, or "". After the files are reopened, it is cleared only once a write has succeeded or no
+        # work is left.
         self._failure = ""
         self._eraser = Eraser("disk", node.order, self._sweep, self.describe_failure)
 
@@ -133,7 +134,7 @@ class DiskTier:
         return self.index() is not None and self._files is not None and self._files.directories == self.directories
 
     def use(self) -> DiskUse | None:
-        """Return the disk's occupancy and counters.
+        """Return the disk's used and total slots, and its counts of written, restored and corrupt blocks.
 
         Return None during a disk failure, and while the tier is opening unless it has already served a restore.
         """
@@ -193,18 +194,21 @@ class DiskTier:
         return await self._remove(lambda blocks: blocks.delete(keys))
 
     def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool:
-        """Return whether any disk directory may hold this first block of a prefix or value, even after a repair or crash.
+        """Return whether any disk directory may hold the block ``root``, the first block of a prefix or of a client's value.
+
+        This includes copies that could reappear when a failed drive is repaired, or when a crash undoes an unsynced removal.
 
         Copies that are known to have a write timestamp below ``min_stamp`` do not count.
         """
         return bool(self._get_roots().find_directories(root, min_stamp))
 
     async def erase(self, root: BlockKey) -> None:
-        """Durably erase the first block of a prefix or value from disk, unless it is in memory.
+        """Durably remove the block ``root``, the first of a prefix or of a client's value, from disk unless it is also in memory.
 
-        One call handles at most one directory that is out of service, so repeat it while :meth:`may_have` returns True.
+        One call covers all working directories, but at most one that is out of service. Repeat it until :meth:`may_have` reports
+        that no directory can have the block.
 
-        Raises PeerUnavailableError if a directory that may have it cannot be written.
+        Raises PeerUnavailableError if a directory that may have the block cannot be written.
         """
         if not self._is_disabled:
             await self._queue.submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
@@ -296,14 +300,15 @@ class DiskTier:
             return await blocks.restore(keys, stored, owner, came, namespace)
 
         try:
-            # A restore that starts while the index is being read may have to start over. Allow that only if no callback follows
-            # its progress.
+            # A restore that starts before the disk index is fully read may have to release its blocks and start over. A caller
+            # with a progress callback may already be using those blocks, so its restore waits for the whole index.
             is_early = came is ignore_progress
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # Retry as soon as the next missing key's index entry has been read. If the restore stops at the same key again,
-                # its block is corrupt or starts a value that may have a newer version, so wait for all entries.
+                # The disk index is still loading, so retry the restore once the entry of the first missing block has been read.
+                # If the restore stops at that block again, the block is corrupt or an unread entry may hold a newer version of
+                # it. Then wait for the whole index.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
@@ -311,7 +316,8 @@ class DiskTier:
                 await self._queue.submit(DiskBlocks.drop_damaged)
             return stored
         except asyncio.CancelledError:
-            # Cancellation alone does not imply a stall: the caller may have had a short deadline.
+            # Mark the disk as stalled only if one of its operations has been running for long. The restore may also have been
+            # cancelled just because its caller had a short deadline.
             self._has_timed_out = self._threads.measure_longest_wait() >= _STALL_SECONDS
             raise
         finally:
@@ -382,8 +388,8 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
-        # Wait until the values that a client's remove_all deleted have left memory. Such a value can still reach the disk after
-        # the remove_all, and its disk slots are then freed only when memory evicts it.
+        # Before sweeping the disk, wait until the values that a client's remove_all has deleted are evicted from memory. Until
+        # then such a value can still be written to disk, and its disk slots are freed only by that eviction.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])

@@ -58,7 +58,7 @@ _EVENTS_PER_STEP = 512
 
 
 class IndexState(IntEnum):
-    """How far a thread has loaded the index. Until it is OPEN, only restores may run, and they change nothing."""
+    """How much of the disk index a background thread has loaded. Before the state OPEN, only read-only restores may use it."""
 
     READING = 0  # Not all index records have been read yet, so a record that was read may still be superseded.
     LINKING = 1
@@ -127,7 +127,7 @@ class DiskBlocks:
         self._updating = threading.Lock()
 
     def use(self) -> DiskUse:
-        """Return the occupancy and counters."""
+        """Return the disk's used and total slots, and its counts of written, restored and corrupt blocks."""
         num_blocks = len(self.index) - len(self._unwritten)
         return DiskUse(self._written, self._restored, self._num_corrupt, num_blocks, self._files.slots)
 
@@ -172,7 +172,10 @@ class DiskBlocks:
         return num_written
 
     def keep(self, key: BlockKey, level: Keep) -> None:
-        """Set the eviction protection of the prefix that ends at ``key``. If it is protected, write its missing blocks first."""
+        """Set how strongly the prefix that ends at ``key`` is protected from disk eviction.
+
+        If it is protected, its blocks that are only in memory move to the front of the queue of disk writes.
+        """
         self.index.keep(key, level)
         if not level:
             return
@@ -204,8 +207,8 @@ class DiskBlocks:
         if self._floors and (num_live := self._floors.count_live(records, namespace)) < len(records):
             if self.state is IndexState.OPEN:
                 self._forget_erased([each for each in records if not self._floors.count_live((each,), namespace)])
-                # These erased blocks' disk records name no tenant, so the background erase skipped them. This request has
-                # revealed their tenant, so run it again to zero their bytes.
+                # The request's tenant was erased, but these disk records name no tenant, so the background sweep for erased data
+                # skipped them. Now that they are dropped, repeat the sweep so that it zeroes their bytes.
                 if not records[num_live].tenant:
                     self._floors.sweep_again()
             del records[num_live:]
@@ -229,7 +232,8 @@ class DiskBlocks:
             """
             if first or (version := read_version(self._arena, self.store.layout, block)) is None:
                 return True
-            # An earlier release stored this value after a downgrade, without a timestamp. Date it by its disk record.
+            # A value has no put timestamp if an earlier kvferry release stored it, as after a downgrade. Give it the time at
+            # which it was written to disk.
             if not version.stamp and records[0].turn > MIN_STAMP:
                 write_stamp(self._arena, self.store.layout, block, records[0].turn)
             return not may_be_outdated
@@ -297,7 +301,9 @@ class DiskBlocks:
             found.append(key)
             if not len(found) % _SLICE:
                 await asyncio.sleep(0)
-        while found:  # Children go first, so that a call that is cancelled leaves the rest reachable for the next one.
+        # Remove descendants before their ancestors. If this call is cancelled, a retry can then still reach the remaining blocks
+        # from ``keys``.
+        while found:
             stored = self.store.ask(lambda pool, _: pool.stored())
             gone = [record for key in found[-_SLICE:] if key not in stored and (record := self.index.forget(key))]
             del found[-_SLICE:]
@@ -359,10 +365,10 @@ class DiskBlocks:
             self._unsynced.setdefault(record.key, []).append(record)
 
     async def _sync(self) -> None:
-        """Make the pending removals of values' and prefixes' first blocks durable, so that a crash cannot revive an old value.
+        """Sync the disk index file, so that a crash cannot bring back a prefix or value whose first block has been removed.
 
-        If an unfinished write is reusing such a block's disk slot, the old index record may still be there, so this erases it
-        too.
+        A removed block's record may still be in the file if its slot went to a new block that is not written yet. Such records
+        are cleared before the sync.
         """
         removed = {key: list(records) for key, records in self._unsynced.items()}
         records = [record for each in removed.values() for record in each]
@@ -468,8 +474,8 @@ class DiskBlocks:
         written = [
             self.index.set_checksum(record, checksum)
             for record, checksum in zip(records, checksums, strict=True)
-            # If the key still has this disk slot, its record is unchanged, because a slot is locked against reuse while it is
-            # written.
+            # Skip blocks that were dropped from the disk index during the write. Comparing slot numbers is enough to tell,
+            # because a slot cannot be reassigned while it is being written.
             if self.index.slots.find(record.key) == record.slot and self._has_arena()
         ]
         self._unwritten.difference_update(record.key for record in written)
@@ -511,7 +517,8 @@ class DiskBlocks:
         # The blocks that left memory while they were being written. Their disk copies may hold another block's bytes.
         changed = set(self._unwritten if changes.is_snapshot else ())
         on_disk = set[BlockKey]()
-        # find_class only reads the eviction policy's state, so it may be called outside the store's lock.
+        # ``find_class`` returns the eviction policy's classification of a block by its history of use. It changes nothing, so it
+        # may be called outside the store's lock.
         find_class = self.store.ask(lambda pool, _: pool.policy.find_class)
         for event in changes.events:
             if isinstance(event, Stored):

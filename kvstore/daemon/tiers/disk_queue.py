@@ -75,7 +75,11 @@ class OperationQueue:
                 self._queue.append(operation)
 
     def start_in_order(self, blocks: DiskBlocks, running: RunningOperations, background: RunningOperations) -> None:
-        """Start operations until the next one would overlap an exclusive one, and add them to ``running`` or ``background``."""
+        """Start queued disk operations in order, and add their tasks to ``running``, or to ``background`` if they block nothing.
+
+        An exclusive operation, such as an eviction, must be alone in ``running``. Stop at the first operation that would violate
+        that.
+        """
         while self._queue:
             if running and any(each.is_exclusive for each in (self._queue[0], *running.values())):
                 break

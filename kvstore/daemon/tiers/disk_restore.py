@@ -25,14 +25,18 @@ __all__ = ["Restore"]
 
 
 class Restore:
-    """Reads the blocks of ``records`` from disk into the last blocks of ``held``, which lists all of the owner's blocks.
+    """One read of a prefix's missing blocks from disk into the pool's memory.
+
+    ``held`` lists the pool blocks of the whole prefix. Its leading blocks are already cached, and the rest are filled from the
+    disk index entries ``records``.
 
     ``accepts`` is called with the first block once that is in the pool's memory. If it returns False, nothing is restored.
 
     Attributes:
         num_ready: Number of leading blocks of ``held`` that are complete and cached.
         corrupt: The record at which the restore stopped, if it failed its checksum.
-        damaged: All records that failed. The rest of the prefix is verified too, so that one put can replace them all.
+        damaged: All records that failed their checksums. Verification goes on after the first, so that storing the prefix once
+            more repairs them all.
     """
 
     def __init__(

@@ -23,9 +23,10 @@ __all__ = ["DiskRoots"]
 
 
 class DiskRoots:
-    """Tracks which first blocks of prefixes and values each disk directory may hold for ``store``.
+    """Tracks which disk directories may hold a given prefix or client's value, identified by the key of its first block.
 
-    A directory that has never been read may hold anything. Event loop only.
+    It covers the model and layout of ``store``. A directory whose index has never been read is assumed to hold every key. Event
+    loop only.
     """
 
     def __init__(self, store: Store, drives: Mapping[Path, Drive]) -> None:
@@ -41,9 +42,9 @@ class DiskRoots:
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """Use the index of the newly opened ``files`` to tell which values and prefixes start in each of their directories.
+        """From now on, use the disk index in ``blocks`` to answer which directories of ``files`` may hold a prefix or value.
 
-        If a directory fails later, this index still tells what it may hold.
+        Call this when the files have been opened. The index stays in use for a directory that fails later.
         """
 
         def may_have(directory: Path, key: BlockKey, min_stamp: int) -> bool:

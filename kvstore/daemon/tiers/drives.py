@@ -170,7 +170,8 @@ async def _wait_until_usable(path: Path) -> None:
 def _is_being_swept(path: Path) -> bool:
     try:
         DiskFolder(path).close()
-    # EBUSY means that an erase is running in the directory. Ignore other errors, which are reported when the pool locks it.
+    # Locking fails with EBUSY while erased data is being removed from the directory. Ignore other errors here, because they are
+    # reported when the pool locks the directory for its own use.
     except (OSError, ConfigError) as error:
         return getattr(error.__cause__, "errno", None) == errno.EBUSY
     return False

@@ -54,16 +54,21 @@ class Keeper:
     def __init__(self, node: CachePool, disk: DiskTier) -> None:
         self._node = node
         self._disk = disk
-        self._store: Store | None = None  # The block store, one per model and layout, for which the pin file has been read.
+        # The block store for which the file of pinned prefixes was last read. A new model or layout has a new store, and its pins
+        # are then loaded.
+        self._store: Store | None = None
         self._pins: dict[BlockKey, SavedPin] = {}
         self._written: dict[BlockKey, SavedPin] | None = None  # The pins that the pin file contains, or None if that is unknown.
-        # The disk index last seen. A new index means that the directories have changed and need the pin file again.
+        # The disk index at the last update. A different index means that the tier was reopened, possibly with other directories,
+        # so the file of pinned prefixes is written again.
         self._index: DiskIndex | None = None
         self._unrestored: list[BlockKey] = []
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
         self._wakeup = asyncio.Event()
-        self._synced = asyncio.Event()  # This event is set once the next update of the pin file has run from start to end.
+        # Lets callers wait until the file of pinned prefixes is current. Each update replaces this event when it starts and sets
+        # the old one when it ends, so an update that was already running wakes no new waiter.
+        self._synced = asyncio.Event()
         self._has_failed = False
 
     async def run(self) -> None:
@@ -208,8 +213,8 @@ class Keeper:
         limits, room = store.ask(lambda pool, _: (pool.quotas.limits, pool.num_unprotected))
         if saved.pin is Pin.SOFT and len(keys) + len(saved.tail) - store.count_prefix(keys) > room:
             return
-        # The disk records only a hash of the tenant, which is matched against the tenants with quotas. Other tenants' blocks get
-        # their namespace from the first request that uses them.
+        # Find the tenant whose quota the restored blocks count against. The disk stores only a hash of its name, so compare that
+        # with each tenant that has a quota. Without a match, the blocks have no tenant until a request uses them.
         record = index.get(keys[0])
         namespace = next((tenant for tenant in limits if record and tenant_of(tenant) == record.tenant), NO_NAMESPACE)
         for part in (saved.tail, keys):

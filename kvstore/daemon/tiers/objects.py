@@ -79,7 +79,7 @@ _MAX_READ_BYTES = 128 << 20
 _MAX_TOTAL_READS = 256
 _MAX_TOTAL_READ_BYTES = 256 << 20
 _MAX_INTERRUPTED = 1024
-# Limit copying and checksumming so that the engine keeps the other cores.
+# The most threads that copy and checksum objects at once. It is low to leave the CPU cores to the inference engine.
 _THREADS = 2
 
 
@@ -112,7 +112,7 @@ class _Pool:
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
-        # This buffer only describes how blocks are arranged in downloaded objects.
+        # This buffer holds no data. It is the template whose block layout is applied to the bytes of each downloaded object.
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
@@ -148,7 +148,8 @@ class ObjectTier:
         self._threads = OwnThreads()
         self._thread_slots = asyncio.Semaphore(_THREADS)
         self._pool: _Pool | None = None
-        self._interrupted: dict[BlockKey, None] = {}  # The first missing block of each restore that ran out of time.
+        # The block keys at which restores from the bucket ran out of time. A retry from such a key is expected to get further.
+        self._interrupted: dict[BlockKey, None] = {}
         self._timed_out_at = -math.inf
         self._numbers = count(1)
         self._cost = Cost()
@@ -186,7 +187,10 @@ class ObjectTier:
         return key in self._interrupted
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
-        """Check in the background that the bucket still has the cached part of a prefix."""
+        """Note that a prefix was used, and schedule a check that the bucket still has the objects of its blocks in memory.
+
+        Objects that are missing or about to expire are then uploaded again.
+        """
         pool = self._current()
         if pool is not None and not pool.has_only_values and len(keys) >= (1 if pool.search.has_batches else RUN_BLOCKS):
             pool.rechecks.add(pool.backlog.select_ends(keys))
@@ -216,7 +220,8 @@ class ObjectTier:
             pool.restored += num_blocks
         seconds = self._clock.now() - started
         if not num_blocks:
-            # Restores that time out together count as one sample of the bucket's speed.
+            # A restore that got no block says something about the bucket's speed only if it timed out. Count overlapping timeouts
+            # once, so that a single stall does not dominate the estimate.
             if seconds < _READ_SECONDS or started < self._timed_out_at:
                 return
             self._timed_out_at = self._clock.now()
@@ -332,8 +337,8 @@ class ObjectTier:
             if min_blocks is None or not await self.has_run(pool.folder, keys[:min_blocks]):
                 return []
             return _name_full_runs(pool, keys, stored - stored % RUN_BLOCKS)
-        # Skip the cost check for a hybrid model's sliding window or recurrent state, because its whole prefix would be recomputed
-        # without it.
+        # Restore only if that is faster than recomputing. A hybrid model's sliding window or recurrent state is always worth
+        # restoring, because without it the engine must recompute the whole prefix.
         if not (is_extra(keys[0]) or pool.backlog.is_tail(keys[0])):
             break_even = self._find_break_even()
             if break_even is None or len(keys) - stored < break_even:
@@ -352,8 +357,9 @@ class ObjectTier:
             if pool.backlog.is_tail(keys[0]):
                 boundary = pool.store.ask(lambda blocks, _: blocks.tree.anchors.get(keys[0]))
                 names = await pool.search.find_tail(boundary, len(keys)) if boundary else []
-                # Earlier releases uploaded a hybrid model's window or state like an ordinary prefix, in objects of exactly
-                # RUN_BLOCKS blocks. If its length is a multiple of that, search for such objects too.
+                # Earlier releases uploaded a hybrid model's sliding window or recurrent state like an ordinary prefix, in objects
+                # of exactly RUN_BLOCKS blocks. If nothing was found and ``keys`` would fill such objects exactly, go on to the
+                # ordinary search.
                 if names or len(keys) % RUN_BLOCKS:
                     return names
             if found := await pool.search.find_run(keys, stored):
@@ -361,9 +367,10 @@ class ObjectTier:
         return []
 
     async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace, names: list[str]) -> int:
-        """Restore blocks from the objects ``names``, and return the new length of the cached prefix.
+        """Restore blocks from the bucket's objects ``names``, and return the new length of the cached prefix.
 
-        If the pool's objects vary in length or alignment, also search for further ones that continue the prefix, and read those.
+        If objects can have fewer than RUN_BLOCKS blocks, their names cannot all be derived in advance. The bucket is then
+        searched after each read for objects that continue the prefix.
         """
         store = pool.store
         started = self._clock.now()
@@ -466,8 +473,8 @@ class ObjectTier:
         found = await self._bucket.inspect(name)
         if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
             return False
-        # An object is named after its last block, so another writer's object of this name may start later and lack some of these
-        # blocks.
+        # Check the size too. An object's name depends only on its last block, so another sidecar may have uploaded a shorter
+        # object under the same name, without the first blocks of ``run``.
         if count_blocks(found.nbytes, pool.store.layout.block_bytes) < len(run):
             return False
         if not (floor := self._find_floor(pool, self._describe_origin(pool, run).tenant)):
@@ -506,11 +513,12 @@ class ObjectTier:
         blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
         if self._floors is None or not blocks:
             return UNKNOWN_ORIGIN
-        # max() picks the blocks' namespace, because blocks that have none yet have the empty string.
+        # Each block has either the prefix's namespace or, if it has not been given one yet, "". max() picks the non-empty one.
         tenant = hash_tenant(max(block.namespace for block in blocks))
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
-        # Rounding must not give live blocks a timestamp before the last erase, which would mark their object as erased.
+        # Date the object by its oldest block, but no earlier than the last erase that applies to it. These blocks are valid, and
+        # a rounding error in their age could otherwise make the object count as erased.
         return Origin(tenant, max(stamp - int(age * SECOND), self._find_floor(pool, tenant)))
 
     def _find_floor(self, pool: _Pool, tenant: int) -> int:
@@ -571,7 +579,8 @@ class ObjectTier:
                     return _Download(keys, data)
             else:
                 log.warning("deleting a corrupt object: %s", shown(name=name))
-                # A truncated object has lost the trailer that lists its keys, so assume that it had the full number of blocks.
+                # Count the object's blocks as corrupt. If truncation has cut off its list of keys, assume a full object of
+                # RUN_BLOCKS blocks.
                 pool.damaged += len(keys) or RUN_BLOCKS
             await self._bucket.remove(name)
         return None

@@ -80,9 +80,10 @@ class PendingRuns:
         return self._has_tails and is_tail(key)
 
     def list_oldest(self, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
-        """Return the oldest pending uploads, and leave them queued.
+        """Return the blocks of up to ``max_runs`` of the oldest pending uploads, and leave those uploads queued.
 
-        Omit those whose last key is in ``skip``, and drop those that have lost a block.
+        Uploads whose last block key is in ``skip`` are omitted. An upload is removed from the queue if one of its blocks has been
+        evicted.
         """
         while max_runs > 0:
             ends = [end for end in self._ends.list_oldest(max_runs + len(skip)) if end not in skip][:max_runs]
@@ -125,10 +126,10 @@ class PendingRuns:
         self._tails.pop(end, None)
 
     def _select_batch_ends(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
-        """Return the last block key of each object for the cached part of a prefix that SGLang has stored.
+        """Divide the cached part of a prefix that SGLang has stored into objects for upload, and return each object's last key.
 
-        SGLang stores a prefix in batches, and objects are aligned to the start of each batch. A block's ``place`` is its index in
-        its batch.
+        SGLang stores a prefix in several batches of blocks. A new object begins at the start of each batch, and after every
+        RUN_BLOCKS blocks within it. A block's attribute ``place`` is its index in its batch.
         """
         ends: list[BlockKey] = []
         end = self._store.count_prefix(keys)
@@ -149,8 +150,9 @@ class PendingRuns:
             return not self.is_tail(key)
         if self._has_batches:
             return key not in pool.num_children
-        # An object also ends where a sliding window or recurrent state follows. Check that here too, because the window or state
-        # can be cached before its prefix.
+        # An uploaded object also ends at the last block of a prefix for which a hybrid model's sliding window or recurrent state
+        # is cached. Queueing the window or state normally queues that object, but the prefix's blocks may be cached only
+        # afterwards.
         return self._has_tails and key in pool.tree.tails
 
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
@@ -202,7 +204,8 @@ class PendingRuns:
         while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        # Accept fewer blocks than expected if the chain of parents ends early. An SGLang batch that overlaps an earlier one
-        # continues that one's chain, so a block can have fewer ancestors than its index in the batch suggests.
+        # ``num_blocks`` was derived from the last block's index in the batch in which SGLang stored it. If that batch overlapped
+        # an earlier one, its blocks are linked to the earlier batch's, and may have fewer ancestors than the index implies. So
+        # the upload is also complete if the walk has reached a block without a parent.
         is_whole = len(run) == num_blocks or (self._has_batches and key is None)
         return tuple(reversed(run)) if is_whole else None

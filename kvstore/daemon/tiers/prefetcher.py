@@ -70,7 +70,11 @@ class Prefetcher:
         task.add_done_callback(self._running.pop)
 
     async def make_room(self, keys: Sequence[BlockKey], num_blocks: int) -> None:
-        """Abort all prefetches if a request for ``num_blocks`` blocks that start with ``keys`` may not fit beside them."""
+        """Abort all running prefetches if they may leave too few free blocks for a request.
+
+        The request needs ``num_blocks`` blocks, and ``keys`` are its block keys. Prefetches of its own prefix do not count as
+        competing with it.
+        """
         if not self._running:
             return
         store = self._node.generation.store

@@ -43,10 +43,10 @@ class Source(Protocol):
 
 
 class Restorer:
-    """Restores a request's missing blocks before the worker gets them. Event loop only.
+    """Loads a request's missing blocks from disk, peers or the object store before the worker gets its blocks. Event loop only.
 
-    It tries ``sources`` in order, and then the blocks that earlier releases stored separately for each rank. ``local`` is the
-    source on this host, the disk.
+    It tries ``sources`` in order, of which ``local`` is this host's disk. Finally it tries to assemble the blocks from the KV
+    shards that earlier kvferry releases stored separately for each tensor-parallel rank.
     """
 
     def __init__(self, node: CachePool, sources: Sequence[Source], local: Source | None = None) -> None:
@@ -54,12 +54,14 @@ class Restorer:
         self._sources = sources
         self._local = local
         self._shards = ShardSource(node)
-        self._leases: dict[OwnerId, OwnerId] = {}  # For each waiting request, the lease that holds its cached prefix.
+        # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
+        self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.
         self._timeouts: dict[OwnerId, asyncio.Timeout] = {}
-        # The keys of each running restore, by the future that signals its end.
+        # Maps a future that signals the end of each running restore to its block keys. A request that needs the same blocks waits
+        # for that future instead of reading them again.
         self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}
-        # For each lease, the numbers of blocks restored from disk, peers and objects.
+        # The numbers of blocks restored so far from disk, peers and the object store for each waiting request, by its lease ID.
         self._restored: dict[OwnerId, list[int]] = {}
         self._turns = asyncio.Semaphore(_MAX_AT_ONCE)
         self._numbers = count(1)
@@ -112,8 +114,8 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        # Start below any real count of failed allocations. A request that times out before its restore can start is then told to
-        # retry, like one that found no free blocks.
+        # This is the pool's count of failed allocations when the restore began. If the count has risen at the end, a caller that
+        # set ``waits`` is told to retry. Starting at -1 has the same effect if the call times out before its restore begins.
         num_refusals = -1
         try:
             with contextlib.suppress(TimeoutError):
@@ -140,13 +142,13 @@ class Restorer:
                 del self._leases[owner]
 
     def cancel(self, owner: OwnerId) -> None:
-        """Cancel the owner's pending acquisition, if any."""
+        """Cancel the restore for which the request ``owner`` is waiting, if any. Its call raises CancelledByCallerError."""
         timeout = self._timeouts.get(self._leases.pop(owner, owner))
         if timeout is not None and not timeout.expired():
             timeout.reschedule(0.0)
 
     def worker_left(self) -> None:
-        """Cancel all pending acquisitions."""
+        """Cancel all requests that are waiting for blocks to be restored, because the worker has detached."""
         for owner in list(self._leases):
             self.cancel(owner)
 
@@ -164,8 +166,9 @@ class Restorer:
             await asyncio.wait({other})
             # If the other request's restore tried every source and added no block, end the loop instead of repeating it.
             before = -1 if other.cancelled() else stored
-        # Assembling blocks that earlier releases stored for each rank needs the prompt's tokens. Each request therefore tries
-        # that itself, because the restore that it waited for may have been a prefetch, which has no tokens.
+        # Finally, try to assemble the missing blocks from the per-rank KV shards that earlier releases stored. Do so even after
+        # waiting for another restore of this prefix: finding shards needs the prompt's tokens, which that restore lacked if it
+        # was a prefetch.
         if (
             self._should_restore(request, stored, hits_only=hits_only)
             and await self._shards.bring(request, stored, named) > stored
@@ -200,9 +203,9 @@ class Restorer:
             done.cancel()
 
     def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
-        """Extend the lease over the cached prefix of ``keys``, and return its length.
+        """Protect all cached leading blocks of ``keys`` from eviction under ``lease``, and return their number.
 
-        The lease does not count as a cache hit. The request's own acquisition does.
+        This is not counted as a cache hit, because the hit is counted when the request takes the blocks after the restore.
         """
         _ = self._node.generation  # Stop the restore if the worker has detached, in which case reading ``generation`` raises.
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))

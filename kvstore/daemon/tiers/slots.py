@@ -39,10 +39,11 @@ __all__ = [
 ]
 
 BATCH_BYTES = 4 << 20
-"""Number of bytes copied per batch."""
+"""The target size in bytes of one batch of blocks that is copied between the pool's memory and a disk or object buffer."""
 GROUP_SECONDS = 0.05
-"""On a slow disk, the event loop stops waiting for a whole group of batches after this long, and handles the finished ones."""
-_MAX_BATCH_SLOTS = 256  # Bounds the time that the event loop spends on a batch of small blocks.
+"""Batches of disk I/O are handled in groups to save event loop wake-ups. On a slow disk, a group ends early after this long."""
+# The most blocks in one batch of disk I/O. It bounds the event loop's time per batch when blocks are small.
+_MAX_BATCH_SLOTS = 256
 _MAX_GROUP_BATCHES = 8
 _HUGE_PAGE_BYTES = 2 << 20
 
@@ -178,7 +179,8 @@ def _plan_first_block(layout: Layout, stored: Layout) -> tuple[Plan, Offsets | i
     if layout.layer_dims:
         offsets, strides, sizes = np.array(layout.locate_pages(), np.int64).T
         return Plan(offsets, np.cumsum(sizes) - sizes, sizes), strides
-    pool = replace(layout, windows=())  # Copy whole blocks, regardless of sliding windows.
+    # Remove the sliding windows from the layout, or the copy plan would skip the pages outside them.
+    pool = replace(layout, windows=())
     order = (Axis.BLOCK, *(axis for axis in stored.order if axis is not Axis.BLOCK))
     return plan(pool, (BlockId(0),), replace(pool, blocks=1, order=order), (BlockId(0),)), layout.strides[Axis.BLOCK]
 

@@ -33,8 +33,9 @@ class Chains:
         self._request = request
         self._pool = pool
         self._weights, self._lookahead = split_salt(request.key_salt)
-        # The ranks' fingerprints for which keys must be computed. A rank with the pool's fingerprint can reuse the request's
-        # keys, unless those also hash tokens beyond each block's end (lookahead), which per-rank keys never did.
+        # The model fingerprints of the ranks whose block keys must be hashed from the prompt's tokens. A rank with the same
+        # fingerprint as the pool can use the request's keys instead. That does not work if the request's keys also hash tokens
+        # after each block (lookahead), because the keys of per-rank shards never included those.
         self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}
         self._block_tokens = block_tokens
         self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
@@ -45,7 +46,7 @@ class Chains:
         return self._keys[fingerprint]
 
     async def compute(self, fingerprint: Fingerprint, num_blocks: int) -> Sequence[BlockKey]:
-        """Return the first ``num_blocks`` keys under ``fingerprint``, hashing no more than those."""
+        """Return the keys of the prompt's first ``num_blocks`` blocks for the rank with ``fingerprint``, hashed on demand."""
         if len(self._keys[fingerprint]) < num_blocks:
             self._keys[fingerprint] = await self._hash(fingerprint, num_blocks)
         return self._keys[fingerprint][:num_blocks]
@@ -90,7 +91,11 @@ class Named(NamedTuple):
 
 
 class NamedChains(Chains):
-    """Computes the per-rank keys of blocks that the client names itself. That needs a valid salt for each of the ``shards``."""
+    """Computes each rank's block keys for a client that identifies blocks by names instead of token IDs.
+
+    A key hashes a block's name with the rank's salt. No keys are computed unless the client has sent a valid salt for each rank
+    in ``shards``.
+    """
 
     def __init__(self, request: Acquire, pool: Fingerprint, shards: Sequence[ShardFormat], named: Named) -> None:
         self._salts = {shard.fingerprint: salt for shard, salt in zip(shards, named.salts, strict=False)}

@@ -16,18 +16,20 @@ __all__ = ["group_replicas", "plan_slot", "plan_slots"]
 
 
 def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[tuple[ShardFormat, Plan]]]:
-    """Group the ranks' block formats by the KV heads that they hold, and plan each one's copies into a whole block.
+    """Plan the byte copies that put each rank's KV shard into a block of all ranks, whose format is ``whole``.
 
-    A format that sets ``piece_bytes`` describes no heads, only pieces of bytes to interleave. Each such format is a group of its
-    own, in rank order.
+    Return (shard format, copy plan) pairs, grouped so that the ranks in one group hold the same KV heads.
+
+    If the formats set ``piece_bytes``, the shards are opaque bytes, which are interleaved in pieces of that size. Each rank is
+    then a group of its own, in rank order.
     """
     if not any(each.piece_bytes for each in shards):
         return [[(each, plan_slot(each.layout, whole.layout)) for each in group] for group in group_replicas(whole, shards)]
     (piece_bytes, nbytes), *others = {(each.piece_bytes, each.layout.block_bytes) for each in shards}
     if others or nbytes % piece_bytes or nbytes * len(shards) != whole.layout.block_bytes:
         raise LayoutMismatchError(f"the ranks' pieces do not add up to blocks of {whole.layout.block_bytes} bytes")
-    # A whole block has ``piece_bytes`` bytes from each rank in turn. Describe each such piece as one head of one token, so that
-    # the ordinary copy planner can interleave them.
+    # The assembled block takes ``piece_bytes`` bytes from each rank in turn. Build artificial layouts in which such a piece is
+    # one KV head of one token, so that the planner that merges the ranks' heads produces this interleaving.
     part = Layout(1, 1, 1, piece_bytes, DType.UINT8, nbytes // piece_bytes)
     joined = replace(part, heads=len(shards))
     size = len(shards)

@@ -62,7 +62,10 @@ class Rank:
         return num_blocks
 
     def read_disk(self, disk: InactiveFormat, keys: Sequence[BlockKey], whole: Bytes) -> int:
-        """Read this rank's part of ``keys`` into whole blocks, and return how many leading ones were intact."""
+        """Read this rank's KV shards of the blocks ``keys`` from disk into ``whole``, the buffer for the blocks of all ranks.
+
+        Return the number of leading blocks whose shards were intact.
+        """
         # An anonymous mapping is page-aligned, as O_DIRECT requires.
         slots = np.frombuffer(mmap.mmap(-1, len(keys) * disk.slot_bytes), np.uint8)
         return self.place(slots, disk.slot_bytes, whole, disk.read(slots, keys))

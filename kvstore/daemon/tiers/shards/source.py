@@ -120,7 +120,8 @@ class ShardSource:
                 return True
         if min_blocks is None or (objects := self._node.objects) is None:
             return False
-        # After each miss, ask for another rank that holds the same heads, in case this rank's objects are gone.
+        # All ranks in ``replicas`` stored the same KV heads, so look in the bucket for only one of them. After a miss, the next
+        # call tries the next rank, in case only this rank's objects are gone.
         rank = replicas[self._num_object_misses % len(replicas)]
         exists = await objects.has_run(rank.folder, await chains.compute(rank.fingerprint, min_blocks))
         self._num_object_misses += not exists
