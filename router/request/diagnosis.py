@@ -14,7 +14,8 @@ async def diagnose_step(
 ) -> KvferryError:
     """Check the instances of a failed attempt, and return the failure as an error whose type says whose fault it is."""
     error = await attempt.diagnose(part, error)
-    # A vLLM or SGLang instance is blamed only after it has failed a health check, so a stall of the router does not excuse it.
+    # If the router itself has stalled, an error that the stall could explain is blamed on the router. The exception is an error
+    # that is attributed to a vLLM or SGLang instance, because a failed health check has confirmed it.
     is_down = pair and pair.decode.standalone and find_scope(error) is Scope.INSTANCE
     if is_down or not (has_router_stalled and may_be_lag(error)):
         return error

@@ -95,7 +95,8 @@ class Run(Generic[T]):
         self.cached_tokens: int | None = None
         self.misses: Sequence[Miss] = ()
         self.response_id = ""  # The response ID that the client sees on the Responses and Messages APIs.
-        # Whether a token has been generated. An open stream does not imply that, because it may open before its first token.
+        # Whether the engine has produced output for this request. An open response stream does not imply that, because it may
+        # open before its first token.
         self.has_output = False
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
@@ -131,15 +132,19 @@ class Run(Generic[T]):
 
     @property
     def origin(self) -> str | None:
-        """The instance that a moving request is leaving, from which the current attempt fetches its KV."""
+        """The name of the decode instance from which the request is migrating to a given target, or None otherwise.
+
+        The current attempt fetches the request's KV from that instance.
+        """
         move = self.current_move
         return move.pair.decode.name if move and move.target else None
 
     @property
     def offer(self) -> Offer | None:
-        """While the request moves between decode instances, the source's promise to hand off its KV to the target.
+        """The name and addresses of the hand-off from which a migrating request's new decode instance can fetch its KV.
 
-        It is None if the request is not moving, or if the engine needs no such promise.
+        It is None if the request is not migrating between decode instances, or if its engine needs no such hand-off to be
+        arranged in advance.
         """
         return self.current_move.offer if self.current_move else None
 
@@ -230,9 +235,9 @@ class Run(Generic[T]):
             await self._outputs.wait_until_drained()
 
     def keep_alive(self, output: T) -> None:
-        """Queue a keep-alive for the client.
+        """Queue a keep-alive message for the client.
 
-        Before the first real output it is dropped, so that the request can still be retried.
+        It is dropped if the request has no output yet, because starting the response would prevent a retry.
         """
         if self.has_output and not self._outputs.is_full and self._steps.is_in_step():
             self._outputs.items.append(output)
@@ -301,9 +306,9 @@ class Run(Generic[T]):
             self._handle(steps.Stayed(error))
 
     def find_hold(self) -> Move | None:
-        """Return the current move if the calling task reads from the instance that the request is leaving.
+        """Return the request's ongoing migration if the calling task reads from the decode instance that it is leaving, or None.
 
-        Such a task must neither record nor emit output.
+        Such a task must neither record output nor send it to the client, because the new instance is to continue the response.
         """
         return self.current_move if self.current_move and self._steps.is_in_held_step() else None
 
@@ -480,7 +485,8 @@ class Run(Generic[T]):
     async def _choose(self) -> Ending:
         pair = self._only
         if self.destination:
-            # The only allowed destination has already been tried. Fail now, instead of retrying it until the deadline.
+            # An audit's test request may continue only on the instances in ``destination``, and its attempt there has failed.
+            # Fail now, instead of retrying there until the deadline.
             if self.pair is self.destination:
                 raise NoWorkersError(self._failures.describe_last())
             pair = self.destination
@@ -537,7 +543,9 @@ class Run(Generic[T]):
         """
         part = self.feedback.find_part(name)
         is_down = isinstance(error, StoppingError)
-        if part is not None and self.origin:  # The move's target has stalled, so the request stays on its source.
+        if part is not None and self.origin:
+            # The instance to which the request is migrating has stalled, so cancel the migration and continue on the original
+            # one.
             self.stay(error)
             return
         if part is None or (self._has_left_stalled and not is_down) or self._demand.only:
@@ -617,8 +625,8 @@ class Run(Generic[T]):
         if not self.num_failovers:
             self.cached_tokens = None
             self.completion_tokens = 0
-        # A retry discards the output and the time of the first token only if the response is not streamed, because a streaming
-        # client has already received that token.
+        # If the response is not streamed, the client has seen nothing, so discard the failed attempt's output and first-token
+        # time. A streaming client has already received that output, so both are kept.
         if not self._rules.streams:
             self.has_output = False
             self.first_token_at = None

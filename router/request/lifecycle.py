@@ -139,9 +139,10 @@ class Rules:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """The state of the attempt that a moving request is leaving, kept in case the move fails.
+    """The state of a request's attempt on its original decode instance, kept in case its migration to another one fails.
 
-    ``has_output`` says whether that attempt has delivered any output, which it has not if the response is not streamed.
+    ``has_output`` says whether the client has received output from that attempt. It is always False if the response is not
+    streamed.
     """
 
     has_output: bool
@@ -161,9 +162,12 @@ class Attempts:
         self._grant_open = False
         self._has_token = False
         self._has_decoded = False
-        self._seen: int | None = None  # The first token that the client received, from any attempt.
+        # The ID of the first token, once it has been streamed to the client. A retry must produce the same token.
+        self._seen: int | None = None
         self._full_since: float | None = None
-        self._full = Part.GRANT  # The step that most recently hit a full pool or queue.
+        # The step of the request, such as reserving blocks or prefill, that was last rejected because a KV pool or queue was
+        # full.
+        self._full = Part.GRANT
         self._last_error: KvferryError | None = None
         self._had_internal_error = False
         self._had_engine_error = False
@@ -410,7 +414,10 @@ class Attempts:
         return _is_transient(event.error) or event.error.reason in _RETRIED_ONCE
 
     def _is_corrupt_transfer(self, reason: Reason) -> bool:
-        """Return whether the KV was corrupt before any decoding, so that a retry only repeats the first token."""
+        """Return whether the transferred KV failed its checksum before the decode instance produced any output.
+
+        The client then has at most the prefill's first token, so the request can still be retried from the start.
+        """
         return reason is Reason.CHECKSUM_MISMATCH and not self._has_decoded
 
     def _retry(self, _: RequestEvent, __: float) -> Sequence[Command]:

@@ -45,7 +45,7 @@ async def place_attempt(
 
 
 def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str]) -> Flight:
-    """Schedule a moving request on its target decode instance, and return the scheduler's record of the new attempt.
+    """Schedule a running request on the decode instance that it migrates to, and return the scheduler's record of the attempt.
 
     If the engine also needs a prefill instance, one that is not in ``excluded`` is chosen.
 

@@ -64,10 +64,11 @@ class RequestFailures:
         self._resumed_after: KvferryError | None = None  # The failure that made the request leave its previous instance, if any.
 
     def find_avoided(self, demand: Demand | None = None) -> Failures:
-        """Return the instances and pairs that the request's next attempt must avoid, or should avoid if it can.
+        """Return the instances and prefill/decode pairs that the request's next attempt must avoid, or should avoid if it can.
 
-        The weights that an instance has announced may be out of date. So if an instance seems to have other weights, but checks
-        for itself whether it can continue a stream, it is avoided only while a better one can serve the request, ``demand``.
+        An interrupted stream must resume on the same model weights, but the router's view of an instance's weights may be out of
+        date. Some instances verify the weights themselves when they get the stream. If such an instance seems to have other
+        weights, it is excluded only while a better one can serve the request, which ``demand`` describes.
         """
         failures = self._failures
         failures.excluded = set()
@@ -115,7 +116,10 @@ class RequestFailures:
                     del failed[name]
 
     def check_weights(self, decode: Instance) -> None:
-        """Raise FingerprintMismatchError if an instance, which may have just joined, cannot resume the stream."""
+        """Raise FingerprintMismatchError if the chosen instance ``decode`` cannot resume the request's interrupted stream.
+
+        Incompatible instances are excluded before scheduling, but this one may have joined the fleet since.
+        """
         if self._interruption and self._is_unfit(self._interruption.instance, decode):
             raise FingerprintMismatchError(f"{decode.name} has different weights, or cannot resume streams")
 
@@ -171,7 +175,10 @@ class RequestFailures:
         return bool(self._refusals)
 
     def interrupt(self, pair: Pair, error: KvferryError, span: Span) -> None:
-        """Begin a failover. Instances that failed earlier in a long stream may have recovered, so they are forgotten."""
+        """Record that the request's stream was interrupted on ``pair``, which begins a failover.
+
+        The request stops avoiding the instances on which it failed earlier, because they may have recovered during a long stream.
+        """
         may_return = pair.decode.can_prove and type(error) is UnexplainedError
         self._interruption = _Interruption(pair, error, span, self._cluster.clock.now(), may_return)
         latest = {name: each for name, each in self._failures.decodes.items() if name == pair.decode.name}
@@ -235,14 +242,18 @@ class RequestFailures:
         This is always False for an instance that checks its compatibility itself when it gets the request.
         """
         record = self._cluster.registry.records.get(other.name)
-        # Only a ready instance is trusted to check compatibility, because any other may be restarting with an earlier release.
+        # Rely on ``other`` to reject an incompatible stream only while it is ready. Otherwise it may be restarting with an
+        # earlier kvferry release, which lacks that check.
         is_ready = record is not None and record.is_ready
         if origin.can_prove and other.can_prove and is_ready:
             return False
         return cannot_continue(origin, other) or (origin.can_prove and has_other_weights(self._get_latest(origin), other))
 
     def _find_doubtful(self, origin: Instance) -> set[str]:
-        """Return the instances that will probably refuse the stream, or would resume it without checking compatibility."""
+        """Return the instances that are poor choices for resuming a stream that was interrupted on ``origin``.
+
+        They either report other model weights, and so will probably refuse it, or cannot verify that they are compatible with it.
+        """
         if not origin.can_prove:
             return set()
         latest = self._get_latest(origin)

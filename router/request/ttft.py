@@ -89,8 +89,9 @@ def _list_boundaries(
         prefill_ready = decode_ready
     busy = report.transfer_seconds if report else 0.0
     tail = report.tail_seconds if report else 0.0
-    # SGLang starts a prefill only once the decode instance has the request, and its prefill response follows the KV transfer. So
-    # the computation starts after both have tokenized, and ends before that response by the rest of the transfer (tail).
+    # SGLang starts a prefill only once the decode instance has the request too, so the prefill stage starts when both have
+    # tokenized. Its prefill instance responds only after the KV transfer, so subtract ``tail``, the time by which the transfer
+    # outlasted the computation.
     if pair.decode.kv_format.engine == SGLANG:
         prefill_ready = max(prefill_ready, decode_ready)
         prefilled = min(prefill.end, first_token_at) - tail
