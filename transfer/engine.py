@@ -56,7 +56,8 @@ __all__ = ["Engine"]
 log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
-# A connect attempt with a shorter timeout says nothing about the peer, so it neither starts a backoff nor fails other waiters.
+# A connection attempt with a timeout below this may fail even if the peer is healthy. Its failure therefore neither puts the peer
+# in backoff nor fails the other threads that wait for the same connection.
 _MIN_CONCLUSIVE_SECONDS = 1.0
 # The number of peer connections is capped, because each costs a few file descriptors and, with RDMA, about 1 MB of queues.
 _MAX_LINKS = 1024
@@ -128,8 +129,8 @@ class Engine:
         self._peers = PeerLinks()
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
-        # Maps each peer to its connection attempt in progress. If that future yields None, each waiting thread makes its own
-        # attempt.
+        # Maps each peer to the future of the connection attempt in progress, which concurrent callers share. A result of None
+        # means that the attempt was inconclusive, so the waiting callers try again themselves.
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}
         self._retrying: dict[Link, Future[None]] = {}  # These attempts to replace TCP links with RDMA run in the background.
         # TCP links that RDMA has replaced finish their hand-offs, and close after their idle timeout.
@@ -344,7 +345,7 @@ class Engine:
         )
 
     def _register_link(self, link: Link, endpoint: DataEndpoint) -> bool:
-        """Register a new link if it is still usable. Return False if the engine was closed in the meantime."""
+        """Store a new peer connection for reuse, unless it has already failed. Return False if this engine has been closed."""
         with self._lock:
             del self._connecting[link.target]
             # Register the link only if it is still open. If it closes later, it unregisters itself.

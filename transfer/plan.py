@@ -163,9 +163,9 @@ def extents(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None
 
 
 def find_planes(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None = None) -> Planes:
-    """Return the byte ranges of ``span`` as one list of ranges and the offsets at which it repeats.
+    """Return the byte ranges of the pool that hold the layers and tokens in ``span``. The arrays must not be modified.
 
-    The arrays must not be modified.
+    The result is compact: one list of ranges, and the base offsets (such as one per layer) at which that list repeats.
     """
     return _SpanMapper(_common_to(layout), (blocks,), tokens).of(span)
 
@@ -260,9 +260,10 @@ def _format_range(first: int, count: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _CommonShard:
-    """The layers and heads that a set of ranks all hold, as model-wide indices. ``layout`` supplies the sliding windows.
+    """The layers and KV heads that all ranks of a copy hold, as model-wide indices.
 
-    ``block_tokens`` is the block size if every block is copied as the same pattern of byte ranges, and otherwise 0.
+    ``layout`` is one rank's KV layout, from which each layer's sliding-window size is read. ``block_tokens`` is the block size if
+    all blocks have the same byte ranges relative to their start, which allows a faster plan, and otherwise 0.
     """
 
     layers: range
@@ -272,7 +273,10 @@ class _CommonShard:
     block_tokens: int
 
     def parts(self, span: PagesReady, tokens: int | None) -> list[Part]:
-        """Clip ``span`` to this shard and to the sliding windows of a sequence of length ``tokens``."""
+        """Return the ranges of layers and tokens in ``span`` that need copying, for a sequence of length ``tokens``.
+
+        They exclude the layers that the ranks do not share, and the tokens before a layer's sliding window.
+        """
         first_token = span.first_token
         end_token = span.first_token + span.tokens
         start = max(self.layers.start, span.first_layer)
@@ -363,7 +367,10 @@ class _SpanMapper:
         return shard.pools.find_block_pattern(shard.layers).length if shard.block_tokens else 0
 
     def of(self, span: PagesReady) -> Planes:
-        """Return the byte runs of ``span``, not necessarily coalesced. The arrays are cached and must not be modified."""
+        """Return the byte ranges that hold the layers and tokens in ``span``. Adjacent ranges are not necessarily merged.
+
+        The arrays are cached and must not be modified.
+        """
         shard = self._shard
         first = span.first_token
         end = span.first_token + span.tokens

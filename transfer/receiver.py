@@ -49,7 +49,7 @@ _MAX_CONNECTIONS = 1024
 _BACKLOG = 128
 _ACCEPT_RETRY_SECONDS = 0.05
 _EVENT_POLL_SECONDS = 60.0
-# Endpoint statuses that count as refusals, and the reason under which each is counted.
+# Maps each status with which the native endpoint rejects a peer's read or write to its reason in the refusal counters.
 _REFUSAL_REASONS: dict[Status, Reason | Refusal] = {
     Status.STALE_WINDOW: Reason.STALE_GRANT,
     Status.OUTSIDE_WINDOW: Refusal.OUTSIDE_GRANT,
@@ -61,7 +61,7 @@ _TAG = struct.Struct("<4I")
 _EVENT_KINDS = {kind.value: kind for kind in EventKind}  # A dictionary lookup is faster than calling the enum.
 
 
-# Statuses of links that ended abnormally, and the reason under which each is counted.
+# Maps each status with which an inbound connection can end abnormally to its reason in the refusal counters.
 _LINK_FAILURE_REASONS: dict[Status, Reason | Refusal] = {Status.MALFORMED: Reason.PROTOCOL, Status.PEER_LOST: Refusal.INCOMPLETE}
 
 
@@ -85,7 +85,7 @@ class Gate(Protocol):
         """Handle the end of the last write in progress to a grant's blocks, after new writes to them were forbidden."""
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """Handle the writer's abort or disconnection."""
+        """Handle the news that the peer which writes the blocks of ``grant`` has aborted its transfer or disconnected."""
 
 
 class _Writer(Struct, frozen=True):
@@ -131,8 +131,8 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        # Consecutive writes are reported as one, except with sliding windows or unequal layers, where their expected sizes do not
-        # add up.
+        # Do not merge the arrival events of consecutive writes if the model has sliding windows or layers of unequal size. The
+        # expected size of the merged write could then differ from the sum of its parts, and fail the receiver's size check.
         self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard
@@ -146,7 +146,8 @@ class Receiver:
         self._counted = {status: regions.endpoint.refused[status] for status in _REFUSAL_REASONS}
         self._lock = threading.Lock()
         self._handshakes: dict[InboundHandshake, Future[None]] = {}
-        self._ending: set[int] = set()  # These links are being dropped, so their control messages are ignored.
+        # The IDs of the inbound links that this receiver is disconnecting. Their further control messages are ignored.
+        self._ending: set[int] = set()
         self._writers: dict[int, _Writer] = {}  # Caches the peer of each link. Only _dispatch_events() uses it.
         self._closed = threading.Event()
         self._dropped = threading.Event()

@@ -33,7 +33,8 @@ Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 _PATTERN_CACHE_SIZE = 64
 # The number of token ranges whose split at block boundaries is cached. Each prefill chunk needs one, at 24 bytes per block.
 _PIECE_CACHE_SIZE = 64
-# The number of layer ranges whose offsets are cached. It exceeds a model's layer count, because layers are announced one by one.
+# The number of layer ranges whose byte offsets in a pool are cached. It exceeds a model's layer count, because a layer-wise
+# transfer needs one entry for each layer.
 _STEP_CACHE_SIZE = 256
 
 
@@ -85,11 +86,11 @@ class Pools:
         self._outer = [axis for axis in order[: order.index(Axis.BLOCK)] if axis is not Axis.TOKEN]
         self._inner = [axis for axis in reversed(order) if axis not in self._outer and axis is not Axis.BLOCK]
         self.are_layers_apart = Axis.LAYER in self._outer
-        """Whether the layer axis lies outside the block axis, so that each layer repeats the same byte ranges."""
+        """Whether the memory order is layer-major, so that each layer has the same byte ranges, shifted by the layer's offset."""
         self.patterns = lru_cache(_PATTERN_CACHE_SIZE)(self._compute_pattern)
         """Return the contiguous byte ranges of the given numbers of layers and tokens within one block. Results are cached."""
         self.pieces = lru_cache(_PIECE_CACHE_SIZE)(self._compute_pieces)
-        """Split tokens [first, end) of the given number of layers at the block boundaries of every pool."""
+        """A cached function of (layer count, first token, end token) that splits the tokens at every pool's block boundaries."""
         self.steps = lru_cache(_STEP_CACHE_SIZE)(self._compute_plane_offsets)
         """Return, for each pool, the base offsets at which a block's byte ranges repeat for a range of layers."""
 
@@ -114,7 +115,8 @@ class Pools:
         starts, tokens, token_counts = _split_at_blocks(first, end, self._block_sizes)
         boxes = {count: self.patterns(layers, count) for count in token_counts}
         contiguous = all(len(pattern.offsets[0]) == 1 for pattern in boxes.values())
-        # If the tokens within a block form one contiguous byte range, its length is proportional to their number.
+        # If each block's share of the tokens is contiguous in memory, its byte length is its token count times the bytes per
+        # token.
         return _Pieces(starts, tokens, boxes, tokens * (boxes[token_counts[0]].length // token_counts[0]) if contiguous else None)
 
     def _compute_pattern(self, layers: int, tokens: int) -> _Pattern:
@@ -167,7 +169,7 @@ class Walk:
         self._cache: dict[tuple[int, int, int], Runs] = {}
 
     def planes(self, part: Part) -> Planes:
-        """Return the byte runs of ``part``. The arrays are cached and must not be modified.
+        """Return each pool's byte ranges for the layers and tokens in ``part``. The arrays are cached and must not be modified.
 
         Raises:
             ProtocolError: A required block ID is outside its pool.
@@ -188,8 +190,9 @@ class Walk:
             for side, table in zip(sides, self._tables, strict=True):
                 side.require(table, first, end)
         if size := self._pools.block_tokens:
-            # With equal block sizes, only the first and last block can be partial. Compute those directly, because prompt lengths
-            # repeat too rarely to be worth caching.
+            # If all pools have the same block size, the tokens are whole blocks with at most one partial block at each end.
+            # Handle these three parts directly. The general path caches its split for each token range, and prompt lengths repeat
+            # too rarely for that to help.
             whole_first = min(end, -(-first // size) * size)
             whole_end = max(first, end // size * size)
             if (whole_first, whole_end) == (first, end) or whole_first > whole_end:
@@ -202,7 +205,10 @@ class Walk:
         return Runs(origins, pieces.lengths) if pieces.lengths is not None else _expand_pieces(origins, pieces)
 
     def _place_pattern(self, layers: int, first: int, end: int) -> Runs:
-        """Return the byte ranges of tokens [first, end), which are whole blocks or part of one block in every pool."""
+        """Return each pool's byte ranges for the tokens [first, end).
+
+        All pools must have the same block size, and the tokens must either fill whole blocks or lie within one block.
+        """
         size = self._pools.block_tokens
         pattern = self._pools.patterns(layers, min(size, end - first))
         first_block, within = divmod(first, size)
@@ -228,9 +234,9 @@ def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
 
 @dataclass(frozen=True, slots=True)
 class _Pattern:
-    """The byte ranges of some tokens within one block, each of ``length`` bytes.
+    """The byte ranges that hold the KV of consecutive tokens within a block. They apply to any block after a shift.
 
-    ``offsets[i]`` has their offsets in pool i, relative to the first range.
+    Every range has ``length`` bytes. ``offsets[i]`` has the ranges' offsets in pool i, relative to the first range.
     """
 
     offsets: tuple[Offsets, ...]
@@ -301,7 +307,10 @@ def _enumerate_offsets(strides: dict[Axis, int], axes: Sequence[Axis], counts: d
 
 
 def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
-    """Return the byte ranges of all token ranges, by shifting each one's relative ranges to its offset in the pool."""
+    """Return each pool's byte ranges for a token range that has been split into ``pieces`` at block boundaries.
+
+    ``origins[i]`` has the byte offset at which each piece starts in pool i. It is added to the piece's relative byte ranges.
+    """
     _, tokens, boxes, _ = pieces
     sizes = [len(pattern.offsets[0]) for pattern in boxes.values()]
     if len(boxes) == 1:
@@ -311,7 +320,8 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
     pattern_ids = np.searchsorted(list(boxes), tokens)
     repeats = np.array(sizes)[pattern_ids]
     ends = np.cumsum(repeats)
-    # For each byte range of the result, compute the index of its relative offset in the concatenation of all patterns' offsets.
+    # Token ranges of different lengths have different tables of relative byte offsets. The tables are concatenated below, and
+    # `index` selects the entry for each output byte range, which avoids a Python loop over the token ranges.
     index = np.arange(ends[-1]) + np.repeat((np.cumsum(sizes) - sizes)[pattern_ids] - ends + repeats, repeats)
     placed = []
     for side, origin in enumerate(origins):

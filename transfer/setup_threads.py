@@ -91,7 +91,7 @@ class _SetUpThreads:
                 self._running.remove(finished)
             while (job := self._choose(now := time.monotonic())) is None:
                 due = min((each.due for each in self._queued if each.due > now), default=math.inf)
-                # Only one idle thread needs to stay and wait for the delayed jobs.
+                # This thread exits unless a job is scheduled for later and no other idle thread is there to wait for it.
                 if due == math.inf or self._num_threads > len(self._running) + 1:
                     self._num_threads -= 1
                     self._changed.notify()

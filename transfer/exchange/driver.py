@@ -55,7 +55,7 @@ class Push(Protocol):
     """An outgoing KV transfer. It completes without a further call once :meth:`feed` has reported all layers as readable."""
 
     def feed(self, num_layers: int) -> None:
-        """Report that ``num_layers`` leading layers can be read."""
+        """Tell the transfer that the first ``num_layers`` layers of its source blocks are computed and may be sent."""
 
     def abort(self, error: KvferryError) -> None: ...
 

@@ -144,7 +144,9 @@ class _Fill(Struct, eq=False):
     promised: tuple[int, ...] = ()
     reported_token: int = 0  # The rank has been told that the KV up to this token has arrived.
     error: KvferryError | None = None
-    setback: KvferryError | None = None  # A direct transfer's error is kept here until the other prefill ranks have answered.
+    # The error of a failed GPU-to-GPU transfer. It is reported only after the other prefill ranks have answered, because
+    # cancelling their requests would make them free the KV that a retry needs.
+    setback: KvferryError | None = None
     may_retry: bool = False
     blames_path: bool = False
     # Whether the decode rank may leave its cached blocks out of later requests. Every prefill rank's response must allow that.
@@ -233,7 +235,8 @@ class FillTable:
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
         for address, request in order.sources:
-            # Skip the reports of finished NIXL reads, because they do not say whether the hand-off has more segments.
+            # A RETURN request only reports that a NIXL read has ended. It does not say whether this rank will request more of the
+            # prompt's KV, so it leaves the record of unfinished hand-offs unchanged.
             if request.action is Action.RETURN:
                 continue
             key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
@@ -259,9 +262,10 @@ class FillTable:
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))
 
     def _report_progress(self, fill: _Fill, arrived: Arrived) -> None:
-        """Tell the decode rank about arrived KV once it has half a staging segment to copy to its GPU.
+        """Tell the decode rank how much KV has arrived in host memory, so that it can start copying that KV to its GPU.
 
-        Reporting every small write would wake the rank too often.
+        Reporting every small write would wake the rank too often. A report therefore needs at least half a segment of new KV,
+        where a segment is the number of blocks that the sender stages at a time.
         """
         order = fill.order
         first = max(fill.reported_token, order.receive.cached_tokens if order.receive else 0)
@@ -322,8 +326,8 @@ class FillTable:
             reports = reports + answer.reports
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
-        # The reports must say why no GPU-to-GPU path was used. The decode side adds that reason, because the gRPC calls that are
-        # used with earlier releases cannot carry it to the prefill side, which writes the reports.
+        # If the decode rank could not use its configured GPU-to-GPU path, add the reason to the transfer reports. The prefill
+        # side, which creates the reports, may not know it, because the gRPC API of older kvferry versions has no field for it.
         if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

@@ -103,7 +103,7 @@ class Loans:
         return lending
 
     def end(self, returned: Returned | None) -> None:
-        """Finish the transfer whose NIXL read the decode rank has reported as ended, unless it has been aborted."""
+        """Handle a decode rank's report that its NIXL read is over: end that transfer, unless it has already been aborted."""
         if returned and (lending := self._open.get(returned.number)):
             lending.end(returned, make_path_error(DevicePath.NIXL, returned.failure) if returned.failure else None)
 

@@ -42,7 +42,9 @@ class Marks:
             memory_fence()  # The sidecar must be able to see the revocation before this rank reuses the offer's memory.
 
     def is_revoked(self, key: int) -> bool:
-        memory_fence()  # The transfer's reads of the KV must complete before the revocation mark is read.
+        # Finish reading the KV before checking whether the rank has revoked it. In the reverse order, the rank could revoke and
+        # overwrite the KV unnoticed.
+        memory_fence()
         return self.fd < 0 or self._entries[key % _NUM_ENTRIES] >= key
 
     def close(self, *, revokes_all: bool = False) -> None:

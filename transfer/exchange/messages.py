@@ -353,9 +353,9 @@ class PageState(IntEnum):
     COMPUTING = 3
     """The block is being computed in shared memory. The layers that :class:`Layers` has reported can be read."""
     ON_DEMAND = 4
-    """The rank downloads the block to a staging slot when the sidecar sends :class:`Stage`."""
+    """The rank copies the block from its GPU to host memory when the sidecar asks for that with :class:`Stage`."""
     ON_DEVICE = 5
-    """The block can be read from GPU memory by GPUDirect, and is staged on demand if that fails."""
+    """The sidecar can send the block from GPU memory by GPUDirect. If that fails, it has the rank copy it to host memory."""
 
 
 class Pages(Message, frozen=True, tag=12):
@@ -480,7 +480,7 @@ class Resident(Message, frozen=True, tag=20):
 
 
 class HeldLoad(Struct, frozen=True):
-    """A failed load whose blocks a direct transfer from ``peer`` may still write."""
+    """A failed KV load whose GPU blocks cannot be reused yet, because ``peer`` may still write to them directly."""
 
     name: RequestId
     num_blocks: int
@@ -489,7 +489,7 @@ class HeldLoad(Struct, frozen=True):
 
 
 class Holds(Message, frozen=True, tag=21):
-    """Lists the rank's failed loads whose blocks cannot be reused yet, because a direct transfer may still write them."""
+    """Lists a decode rank's failed KV loads whose blocks cannot be reused yet, as a GPU-to-GPU write may still arrive."""
 
     loads: tuple[HeldLoad, ...]
 

@@ -24,7 +24,8 @@ class Names:
     """
 
     def __init__(self) -> None:
-        # Maps the name of each ended hand-off to whether the rank is barred from using that name again.
+        # Maps the name of each ended hand-off to whether a new hand-off with that name must be refused, for example because the
+        # decode rank has already cancelled it.
         self._ended: dict[RequestId, bool] = {}
         self._causes: dict[RequestId, KvferryError] = {}
         self._notes: dict[RequestId, bytes] = {}

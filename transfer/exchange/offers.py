@@ -70,8 +70,8 @@ _MAX_SENDS = 4096
 # both run out of blocks, and only the expiry of that KV breaks the deadlock.
 _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
-# Each request covers a fraction of a hand-off. The hand-off is complete once the fractions reach this sum, which is 1 less a
-# margin for rounding.
+# Each served request adds its fraction of the prompt's KV to a total. The hand-off is complete once that total reaches this
+# value, which is just below 1 to allow for floating-point rounding.
 _WHOLE = 1 - 1e-9
 # Failure reports use this address for a decode rank whose request has no destination blocks, and therefore no address.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
@@ -103,7 +103,7 @@ class _Offer(Struct, eq=False):
 
 
 class _Ahead(Struct):
-    """The next segment of a transfer, up to token ``end``, which is downloaded from the GPU while the current one is sent."""
+    """The next part of a request's KV, up to token ``end``, which is copied to host memory while the current part is sent."""
 
     job: int
     end: int
@@ -256,12 +256,13 @@ class OfferTable:
                     self._match(send, offer)
 
     def _take_pages(self, event: m.Pages | m.Layers | m.Resident) -> None:
-        """Record the blocks or layers that the rank reports for an offer, and advance the requests that wait for them."""
+        """Record which blocks or layers of a prompt the prefill rank reports as ready, and serve the waiting requests."""
         offer = self._offers.get(event.key)
         if offer is None or offer.is_closed:
             return
         if isinstance(event, m.Layers):
-            # The last layer counts as complete only when the rank reports the blocks as READY.
+            # A transfer completes once it has sent all layers. Hold back the last layer, so that this cannot happen before the
+            # prefill rank has reported the blocks as fully computed.
             offer.num_layers = min(event.count, self._layout.layers - 1)
         elif isinstance(event, m.Resident):
             offer.pages.add_resident(event)
@@ -300,8 +301,8 @@ class OfferTable:
 
     def _release_if_idle(self, offer: _Offer) -> None:
         if offer.is_closed and not offer.sends and self._offers.pop(offer.terms.key, None) is not None:
-            # A negative key stands for the test pattern that verifies a GPU-to-GPU path. It is no prompt, so its end is reported
-            # to neither the rank nor the statistics.
+            # An offer with a negative key holds no prompt, but test data for verifying a GPU-to-GPU path. Its end is therefore
+            # neither reported to the prefill rank nor counted in the statistics.
             if offer.terms.key < 0:
                 return
             self._commands.append(m.Released(offer.terms.key, tuple(offer.reports), offer.error, offer.is_direct))
@@ -398,7 +399,8 @@ class OfferTable:
         ticket = send.ticket
         terms = offer.terms
         if ticket is not None and (error := self._find_intrusion(offer, request)):
-            # A request from an unexpected decode rank fails alone, and the offer stays open for the intended ones.
+            # This request may not read the prompt's KV. Fail only the request, and keep the KV for the decode ranks for which it
+            # is meant.
             self._fail(send, error)
             return
         self._move(send, SendEvent.OFFERED)
@@ -407,8 +409,8 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # Even a WATCH request, which only asks for progress, counts as reading the KV, because the decode rank then reserves
-        # staging slots for the blocks.
+        # Record that a decode rank depends on this KV, so that preempting the prefill ends the hand-off for good. That includes a
+        # request that only asks for progress (WATCH), because the decode rank then reserves host memory for the blocks.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -436,10 +438,10 @@ class OfferTable:
             self._note_credit(send, offer, ticket)
 
     def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Record which tokens a decode rank has requested, and tell it about further available blocks.
+        """Record which tokens a decode rank has requested, and tell it which further blocks it may request.
 
-        Blocks that are still being computed are announced only after it has requested the finished ones, so as not to delay
-        those.
+        The decode rank learns of blocks that are still being computed only after it has requested the finished blocks. Otherwise
+        it would request both together, and the finished blocks would wait for the unfinished ones.
         """
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
@@ -506,8 +508,8 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
-        # A decode rank that reshards the KV states no block count. Tell it how many leading tokens are computed before sending
-        # the final response, even if the prefill has already ended.
+        # A decode rank with a different KV sharding sets num_blocks to 0, and follows the prefill's progress in tokens instead of
+        # blocks. Send it the number of computed tokens before the final response, even if the prefill has already ended.
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._commands.append(Respond(send.call, Answer(promised=send.promised)))
@@ -554,7 +556,8 @@ class OfferTable:
     def _find_source(self, send: _Send, offer: _Offer, ticket: Ticket, cursor: int) -> Source | None:
         request = send.request
         max_staged = self._max_staged
-        # With unequal block sizes, one more block is staged, because the peer's blocks need not start where ours do.
+        # Copy only enough blocks to host memory to fill segment_blocks blocks of the decode rank. That takes one extra block if
+        # the two ranks' block sizes differ, because their block boundaries need not line up.
         if request.segment_blocks:
             theirs = ticket.layout.block_tokens
             max_staged = min(max_staged, -(-request.segment_blocks * theirs // self._size) + (theirs != self._size))
@@ -644,8 +647,8 @@ class OfferTable:
         tally.begin(self._now)
         grant = ticket.grant
         if send.request.segment_blocks and send.end < grant.tokens and send.source is not PageState.ON_DEVICE:
-            # Copy the next segment to host memory while this one is sent. GPUDirect transfers skip that, because after a failure
-            # the current segment has to be staged and sent again.
+            # Have the rank copy the next part of the KV to host memory while the current part is sent. Do not do so during a
+            # GPUDirect transfer: if that fails, the current part is the one that must be copied to host memory and resent.
             self._stage_ahead(send, offer, ticket)
         if (send.cursor, send.end) != (grant.cached_tokens, grant.tokens):
             targets = grant.blocks[: -(-send.end // ticket.layout.block_tokens)]
@@ -701,8 +704,8 @@ class OfferTable:
             backoff = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else _DEVICE_BACKOFF_SECONDS
             self._device_failures[ticket.target] = self._now + backoff, error.why or error.what
         else:
-            # This error means that the receiver has cancelled, although its Cancel message has not arrived yet. Count it as an
-            # abort, not as a failed transfer.
+            # StaleGrantError means that the receiver has revoked its write permission to cancel the hand-off, although its Cancel
+            # message has not arrived yet. Count that as an abort, not as a failed transfer.
             if isinstance(error, StaleGrantError):
                 offer.is_aborted = True
                 error = offer.policy.explain_stale_grant(offer.terms.name, error)
@@ -722,8 +725,9 @@ class OfferTable:
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # A GPU-to-GPU transfer of a single cache group does not count toward completing the hand-off. The decode rank completes
-        # it afterwards, with requests for staged KV or with a FINISH request.
+        # A GPU-to-GPU request for one of several KV cache groups does not count toward the served fraction at which the prompt's
+        # KV is freed. The decode rank ends such a hand-off later, by requesting the remaining KV through host memory or by
+        # sending FINISH.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
@@ -781,7 +785,8 @@ class OfferTable:
             self._refuse(send.action, error)
 
     def _refuse(self, action: Wait, error: KvferryError) -> None:
-        # Change the error's type, because routers take a ProtocolError to mean that the engine lacks the AwaitStart RPC.
+        # Report a ProtocolError as StaleGrantError here. A router that waits for a prefill to start (the AwaitStart RPC) would
+        # take a ProtocolError to mean that the engine does not support that RPC.
         if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
             error = StaleGrantError(error.what, where=WHERE, why=error.why)
         self._commands.append(Respond(action.call, Answer(error=error)))

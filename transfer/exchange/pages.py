@@ -81,7 +81,10 @@ class PageTable:
         return resident._blocks[: None if end < 0 else end], len(self._states)
 
     def cover(self, token_runs: Iterable[Run]) -> list[Run]:
-        """Return the ranges of offered blocks that hold the given tokens. Tokens past the end map to the last block."""
+        """Return the index ranges of the prompt's blocks that hold the token ranges ``token_runs``.
+
+        For tokens beyond the prompt's blocks, the last block is repeated as padding.
+        """
         runs = []
         total = len(self._states)
         for low, high in token_runs:
@@ -110,7 +113,7 @@ class PageTable:
         return high - low if unknown < 0 else max(0, unknown * self.block_tokens - low)
 
     def count_readable(self, low: int, high: int) -> int:
-        """Return how many leading tokens of [low, high) can be sent or downloaded from the GPU now."""
+        """Return how many leading tokens of [low, high) are fully computed and available, in host memory or on the GPU."""
         first = min(low // self.block_tokens, len(self._states) - 1)
         states = self._states[first : -(-high // self.block_tokens)]
         if not (num_left := len(states.lstrip(_READABLE))):
@@ -118,7 +121,7 @@ class PageTable:
         return max(0, (first + len(states) - num_left) * self.block_tokens - low)
 
     def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
-        """Return the block ranges of those ``token_runs`` that have a block which the rank has not reported yet."""
+        """Convert token ranges to ranges of whole blocks, and keep those with a block that the prefill rank cannot supply yet."""
         runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
         return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 

@@ -17,7 +17,10 @@ from kvferry.transfer.exchange.reading import Run
 def limit_promise(
     pages: PageTable, missing: Sequence[Run], block_tokens: int, previous: Sequence[int], credited: Sequence[Run]
 ) -> tuple[int, ...] | None:
-    """Return how many blocks of each cache group to announce to a decode rank, or None if all may be announced.
+    """Return how many blocks of each KV cache group a decode rank should be told are available, or None for no limit.
+
+    The limit hides blocks that are still being computed until the decode rank has requested the finished ones, so that the
+    finished ones are transferred without waiting.
 
     Args:
         missing: The token range that the decode rank lacks in each group.

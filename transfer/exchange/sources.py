@@ -93,7 +93,7 @@ def choose_any_resident(
 
 
 def remove_run(runs: Iterable[Run], first: int, end: int) -> list[Run]:
-    """Return what is left of ``runs`` without [first, end)."""
+    """Subtract the range [first, end) from the half-open ranges ``runs``, and return the remaining ranges."""
     left = []
     for low, high in runs:
         if low < first:
@@ -116,7 +116,7 @@ def _count_leading(states: bytes, *wanted: PageState) -> int:
 
 
 def _take_runs(runs: Iterable[Run], count: int) -> list[Run]:
-    """Truncate a list of [first, end) ranges so that it covers at most ``count`` positions."""
+    """Truncate a list of [first, end) ranges so that their lengths add up to at most ``count``."""
     taken = []
     for first, end in runs:
         if count > 0:

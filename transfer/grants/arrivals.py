@@ -63,7 +63,8 @@ class Arrivals:
         self._shard = own.shard
         self._head_bytes = own.cell_bytes // layout.heads
         self._writers: dict[Shard, _Writer] = {}
-        # The latest writer is cached, because most grants have only one, and a lookup would hash layouts.
+        # The progress record of the most recent sending rank. Most transfers have only one sender, so this saves a dictionary
+        # lookup that would have to hash its KV layout.
         self._latest: _Writer | None = None
         self.num_missing = layout.layers * layout.heads * (grant.tokens - grant.cached_tokens)
 
@@ -95,12 +96,18 @@ class Arrivals:
         return min([writer.pages.find_end(first) for writer in self._writers.values()])
 
     def count_checkable_layers(self, source: Layout | None) -> int:
-        """Return the number of leading layers that a writer has completed, or 0 if none of its blocks needs a checksum."""
+        """Return how many leading layers have fully arrived from the sending rank whose layout is ``source``.
+
+        The receiver can already checksum those layers. The result is 0 if none of that sender's blocks needs a checksum.
+        """
         writer = self._find_writer(source)
         return writer.pages.whole_layers(self._grant.cached_tokens, self._grant.tokens) if writer and writer.checked else 0
 
     def find_checkable_end(self, source: Layout | None) -> int:
-        """Return the token up to which a writer has completed all layers, or 0 if there is nothing to checksum yet."""
+        """Return the token index up to which all layers have arrived from the sending rank whose layout is ``source``.
+
+        The receiver can already checksum those tokens. The result is 0 if there are none, or if no block needs a checksum.
+        """
         writer = self._find_writer(source)
         end = writer.pages.find_end(self._grant.cached_tokens) if writer and writer.checked else 0
         return end if end > self._grant.cached_tokens else 0
@@ -193,9 +200,10 @@ class Arrivals:
 
 
 def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
-    """Return the checksums that are next in order, and buffer those that arrived early.
+    """Put a sender's checksum messages back into block order, and return the checksums that now follow without a gap.
 
-    Raises ProtocolError if the checksums are not for the blocks that the receiver checks.
+    Checksums that arrive before those of earlier blocks are buffered. Raises ProtocolError if ``placed`` covers blocks that were
+    not selected for verification.
     """
     checked = writer.checked
     num_received = len(writer.checksums)

@@ -41,22 +41,22 @@ class GrantEvent(Enum):
     """Input to the grant state machine."""
 
     PART_ARRIVED = auto()
-    """Pages or checksums arrived, and more are expected."""
+    """Some of the transfer's KV pages or checksums have arrived at the receiver, and more are expected."""
     ALL_ARRIVED = auto()
-    """The last expected pages or checksums arrived."""
+    """All of the transfer's KV pages and required checksums have now arrived at the receiver."""
     PROTOCOL_ERROR = auto()
     """The writer violated the protocol by sending unexpected pages or checksums."""
     PEER_FAILED = auto()
     REVOKED = auto()
-    """The grant was revoked or expired."""
+    """The receiver has withdrawn the sender's permission to write the blocks, or that permission has expired."""
     QUIESCED = auto()
-    """The write window is closed and no write is in progress."""
+    """New writes to the destination blocks are rejected and none is in progress, so senders can no longer change them."""
     VERIFIED = auto()
     """The received pages match the writer's checksums, or no checksums were required."""
     CHECKSUM_MISMATCH = auto()
     ADOPTED = auto()
 
-    # Earlier releases exported the events under these names.
+    # The following aliases keep the event names of earlier kvferry versions working.
     BROKE = PROTOCOL_ERROR
     TAKEN_BACK = REVOKED
     QUIET = QUIESCED
@@ -105,7 +105,10 @@ class OpenWindow:
 
 @dataclass(frozen=True, slots=True)
 class CloseWindow:
-    """Command to reject new writes and call ``GrantTable.quiet`` once none is in progress. Issued once per OpenWindow."""
+    """Command to reject senders' further writes to the blocks of ``grant``. It is issued once per :class:`OpenWindow`.
+
+    The code that executes it must call ``GrantTable.quiet`` once no write to those blocks is in progress.
+    """
 
     grant: Grant
 

@@ -78,7 +78,10 @@ def writable(layout: Layout, grant: Grant) -> Extents:
 
 
 def find_writable_planes(layout: Layout, grant: Grant) -> Planes:
-    """Return the byte ranges that the grant's writer may modify, as one list of ranges and the offsets at which it repeats."""
+    """Return the byte ranges of the pool that a sender may write under ``grant``.
+
+    The result is compact: one list of ranges, and the base offsets (such as one per layer) at which that list repeats.
+    """
     num_skipped, first_token = divmod(grant.cached_tokens, layout.block_tokens)
     expected = PagesReady(layout.first_layer, layout.layers, first_token, grant.tokens - grant.cached_tokens)
     return find_planes(replace(layout, windows=()) if layout.windows else layout, grant.blocks[num_skipped:], expected)
@@ -92,7 +95,7 @@ class _Entry(Struct):
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
-    writable: int  # The mask has a bit for each block that the grant may write.
+    writable: int  # A bit mask, indexed by block ID, of the pool's blocks that senders may write under this grant.
     state: GrantState = GrantState.GRANTED
 
 
@@ -149,9 +152,10 @@ class GrantTable:
         return self._find(grant, epoch).arrivals.count_leading_layers()
 
     def find_usable_end(self, grant: GrantId) -> int:
-        """Return the token up to which an incomplete grant's pages may be copied before it is verified, or 0 if none may.
+        """Return the token index up to which the receiver may already copy KV out of an unfinished, unverified transfer.
 
-        A grant that checks every block must detect any later change to a page, so nothing is copied out of it early.
+        The result is 0 if it may copy nothing. That is always so if every block is checksummed, because full verification must
+        also detect a page that changes after it has arrived.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED or entry.grant.checksum_every == 1:
@@ -160,7 +164,10 @@ class GrantTable:
         return end_token if entry.grant.cached_tokens < end_token < entry.grant.tokens else 0
 
     def find_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Return an open grant and how many leading layers from ``source`` can be checksummed, or None if none can."""
+        """Return the grant with this ID, and how many leading layers have arrived from the sender with layout ``source``.
+
+        The receiver uses this to start checksumming early. Return None if the grant is not open or has nothing to checksum yet.
+        """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
             return None
@@ -168,7 +175,11 @@ class GrantTable:
         return (entry.grant, num_layers) if num_layers else None
 
     def find_token_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Return a grant and the token up to which a writer has completed all layers, or None if there is nothing to checksum."""
+        """Return the grant with this ID, and the token index up to which all layers have arrived from one sender.
+
+        ``source`` is that sender's layout. The receiver uses the result to start checksumming early. Return None if the grant is
+        not open or has nothing to checksum yet.
+        """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
             return None
@@ -203,10 +214,11 @@ class GrantTable:
         now: float,
         source: Layout | None = None,
     ) -> tuple[Command, ...]:
-        """Record the writer's next checksums. None means that the writer does not support them, and skips verification.
+        """Record a message with a sender's checksums of the blocks that it writes under ``grant``.
 
-        The grant fails if the frame has more checksums than are outstanding. Duplicate frames are ignored, because a writer
-        resends them after a connection failure. Frames for a grant that has ended are also ignored.
+        If ``checksums`` is None, the sender does not support checksums, and its pages are not verified. The grant fails if the
+        message has more checksums than are outstanding. Duplicate messages are ignored, because a sender resends them after a
+        connection failure. Messages for a grant that has ended are also ignored.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
@@ -220,7 +232,7 @@ class GrantTable:
         return self._advance(entry) if is_new else ()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> tuple[Command, ...]:
-        """Record that :class:`CloseWindow` has finished: the window is closed and no write is in progress."""
+        """Record that new writes to a grant's blocks are rejected and none is in progress, as :class:`CloseWindow` requested."""
         entry = self._find(grant, epoch)
         self._transition(entry, GrantEvent.QUIESCED)
         if entry.state is GrantState.GONE:
@@ -231,7 +243,10 @@ class GrantTable:
     def checked(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int], source: Layout | None = None
     ) -> tuple[Command, ...]:
-        """Compare the result of :class:`CheckPages` with the writer's checksums. Does nothing if the grant has ended."""
+        """Compare the checksums that the receiver has computed with the sender's, and fail the grant if they differ.
+
+        Do nothing if the grant has already ended.
+        """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch:
             return ()
@@ -306,7 +321,7 @@ class GrantTable:
         return entry
 
     def _advance(self, entry: _Entry) -> tuple[Command, ...]:
-        """Advance the grant after pages or checksums arrive, and close its window if nothing is outstanding."""
+        """Update a grant's state after pages or checksums arrive. Once all have, return the command that blocks new writes."""
         if entry.arrivals.num_missing:
             self._transition(entry, GrantEvent.PART_ARRIVED)
             return ()
@@ -329,7 +344,8 @@ class GrantTable:
         table = grant.blocks
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
-        # The blocks of the cached prefix are never written, so only they may be listed twice or be shared with other grants.
+        # The destination blocks that hold the receiver's cached prefix are never written, so their IDs may repeat or appear in
+        # other grants. All other block IDs must be unique.
         first = grant.cached_tokens // layout.block_tokens
         cached = to_mask(shorten_prefix(table, first), layout.blocks) if first else 0
         if uncached is None or cached is None:

@@ -39,10 +39,11 @@ log = logging.getLogger(__name__)
 
 # Up to this many bytes are hashed on the calling thread, because waking another thread would take about as long.
 _MAX_INLINE_BYTES = 512 << 10
-# A caller that waits only for the checksums hashes up to this many bytes on its own thread. That is twice what sampled
-# verification hashes of the largest single write.
+# If a transfer is complete except for its checksums, up to this many bytes are hashed on the calling thread instead of in the
+# background. The value is twice what --verify=sampled hashes for a write of the maximum size.
 _MAX_AWAITED_BYTES = 16 << 20
-# Background hashing stops when at most this many bytes remain, which are hashed at the end of the transfer.
+# No new background job is started if at most this many of a transfer's bytes remain to be hashed. They are hashed when the
+# transfer ends.
 _MAX_TAIL_BYTES = 128 << 10
 
 ChecksumCallback = Callable[[Sequence[int]], None]
@@ -165,17 +166,19 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        self._grant = grant  # The part of the grant whose tokens have not been passed to a hasher yet.
-        self._parts: list[native.Hasher] = []  # The hashers of the leading tokens, which were started early by advance_tokens().
-        # The hasher is created on first use, so that planning its ranges delays no page.
+        # Describes the transfer's tokens and blocks. Leading tokens are cut off it when their hashing starts early.
+        self._grant = grant
+        # One hasher for each range of tokens whose hashing has started before the rest of the prompt was ready.
+        self._parts: list[native.Hasher] = []
+        # The hasher is created on first use, so that computing which bytes to hash does not delay the start of the transfer.
         self._hasher: native.Hasher | None = None
         self._step_bytes = self._count_bytes(grant) // self._num_steps
         self._num_started = 0
 
     def advance(self, num_layers: int) -> None:
-        """Report that ``num_layers`` leading layers are final.
+        """Record that the KV of the first ``num_layers`` layers will no longer change, so that it can be hashed early.
 
-        To limit wake-ups, each background job hashes at least half of the remaining layers.
+        To limit thread wake-ups, a background job starts only once it can hash at least half of the remaining layers.
         """
         if num_layers >= self._num_layers:
             self.advance_all()
@@ -183,7 +186,7 @@ class RunningChecksums:
             self._start(num_layers, _MAX_TAIL_BYTES)
 
     def advance_tokens(self, end_token: int) -> None:
-        """Report that all layers are final up to ``end_token``."""
+        """Record that the KV of the tokens before ``end_token`` will no longer change, so that it can be hashed early."""
         if end_token >= self._grant.tokens:
             self.advance_all()
         elif not (self._num_started or self._pool.windows):
@@ -196,15 +199,16 @@ class RunningChecksums:
                 self._checks._start_hashing(self._parts[-1])
 
     def advance_all(self) -> bool:
-        """Report that all pages are final. Return whether the remaining hashing runs in the background."""
+        """Record that all of the transfer's KV is ready to be hashed. Return whether a background thread hashes what remains."""
         self._start(self._num_steps, _MAX_INLINE_BYTES)
         return self._num_started == self._num_steps
 
     def finish(self, on_done: ChecksumCallback, *, is_awaited: bool = False) -> Sequence[int] | None:
-        """Return the checksums if little work remains. Otherwise return None, and call ``on_done`` on another thread.
+        """Finish hashing the transfer's blocks, and return their checksums if few enough bytes remain for this thread.
 
-        ``is_awaited`` means that the transfer is over and waits only for the checksums. Background hashing then gains less, so
-        more bytes are hashed on the calling thread.
+        Otherwise return None, and pass the checksums to ``on_done`` on a background thread. ``is_awaited`` means that all data
+        has been transferred. The calling thread then hashes more bytes itself, because there is no transfer left for background
+        hashing to overlap with.
         """
         if (checksums := self.finish_inline(is_awaited=is_awaited)) is None:
             hashers = self._list_hashers()
@@ -212,7 +216,7 @@ class RunningChecksums:
         return checksums
 
     def finish_inline(self, *, is_awaited: bool = True) -> Sequence[int] | None:
-        """Compute the remaining checksums on this thread and return all, or return None if too much work remains."""
+        """Finish hashing on this thread and return all of the transfer's checksums, or None if too many bytes remain for that."""
         hashers = self._list_hashers()
         num_remaining = 0
         for hasher in hashers:
@@ -224,10 +228,10 @@ class RunningChecksums:
         return [*self._parts, self._hasher]
 
     def _start(self, num_steps: int, min_bytes: int) -> None:
-        """Start hashing the first ``num_steps`` layers in the background.
+        """Start hashing the first ``num_steps`` layers on a background thread.
 
-        Do nothing if the layers that are not being hashed yet have at most ``min_bytes``, which is too little to wake a thread
-        for.
+        Do nothing if at most ``min_bytes`` of the transfer have yet to be passed to such a thread, because so little work is not
+        worth waking it.
         """
         if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
             self._hasher = self._hasher or self._plan(self._grant)
@@ -271,10 +275,10 @@ class _Geometry(NamedTuple):
 
 @lru_cache
 def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int, native.BlockPattern | None]:
-    """Return what checksums cover in a transfer between two layouts.
+    """Return the dimensions of the KV to checksum in a transfer between the layouts ``pool`` and ``target``.
 
-    The result has the number of increments in which hashing can proceed, the number of layers that both layouts hold, the bytes
-    per token, and the byte ranges within a block (None if they differ between blocks).
+    They are: the number of hashing steps (one per layer, or 1 if layers cannot be hashed separately), the number of layers that
+    both layouts hold, the bytes per token, and the byte ranges to hash within a block (None if they differ between blocks).
     """
     (layers, heads), cell_bytes, _ = find_overlap(pool, target)
     is_regular = layers and heads and pool.block_tokens == target.block_tokens and not (pool.windows or pool.layer_dims)

@@ -102,7 +102,11 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
 
 
 def find_whole_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Sequence[int]:
-    """Return the local block that each checksum covers, or nothing unless all are whole blocks of the same shape."""
+    """Return the IDs of the local blocks to checksum, for the fast path in which each checksum covers one whole block.
+
+    The result is empty if that path does not apply, as with partial blocks, different block sizes at the two ends, sliding
+    windows or layers of unequal size.
+    """
     size = target.block_tokens
     checked = checked_blocks(target, grant)
     is_whole = checked and checked[0] * size >= grant.cached_tokens and (checked[-1] + 1) * size <= grant.tokens
@@ -170,7 +174,9 @@ def _make_spaced_layout(target: Layout) -> Layout:
     The caller uses only the even blocks, so that the byte ranges of neighbouring blocks, which need separate checksums, never
     merge.
     """
-    if target.layer_dims:  # A layout with layers of unequal size cannot be block-major, so the caller converts its offsets.
+    # Layout cannot express block-major order if layers differ in size. Keep the axis order in that case; the caller converts the
+    # resulting byte offsets with _to_block_major().
+    if target.layer_dims:
         return replace(target, blocks=2 * target.blocks, layer_order=tuple(range(target.layers)))
     order = (Axis.BLOCK, *(axis for axis in target.order if axis is not Axis.BLOCK))
     return replace(target, blocks=2 * target.blocks, order=order)
@@ -185,7 +191,10 @@ def _to_block_major(layout: Layout, offsets: Offsets) -> Offsets:
 
 
 def _list_checked_spans(target: Layout, grant: Grant, checked: range) -> list[PagesReady]:
-    """Return the spans of uncached tokens in the checked blocks, merging adjacent blocks."""
+    """Return the token ranges to checksum: those of the blocks at the indices ``checked``, less the receiver's cached prefix.
+
+    Adjacent blocks form one range.
+    """
     size = target.block_tokens
     block_ranges = [(checked.start, checked.stop)] if checked.step == 1 else [(block, block + 1) for block in checked]
     bounds = [(max(grant.cached_tokens, first * size), min(grant.tokens, end * size)) for first, end in block_ranges]

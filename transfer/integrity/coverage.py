@@ -61,7 +61,7 @@ class Coverage:
             raise ProtocolError(what, why="the earlier copy may already be in use")
 
     def whole_layers(self, first: int, end: int) -> int:
-        """Return the number of leading layers that cover exactly the tokens [first, end)."""
+        """Return the number of leading layers for which exactly the tokens [first, end) have been marked as seen."""
         # Adjacent layers with equal token ranges are stored as one group, so only the first group has to be checked.
         return self._band_starts[1] if self._intervals[0] == (first, end) else 0
 
@@ -95,7 +95,7 @@ class Coverage:
 
 def _overlaps(bounds: Bounds, first: int, end: int) -> bool:
     index = bisect_right(bounds, first)
-    # The range overlaps if it starts inside an interval or reaches the next one.
+    # The tokens [first, end) overlap the intervals in `bounds` if they start inside one (an odd index) or extend into the next.
     return index % 2 == 1 or (index < len(bounds) and bounds[index] < end)
 
 

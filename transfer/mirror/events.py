@@ -134,11 +134,17 @@ class EventReader:
         return digest_salt(salt)
 
     def _seed_orphan(self, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
-        """Return the hash from which to chain blocks whose parent block is unknown, or None to ignore those blocks."""
+        """Return the seed for hashing newly cached blocks whose parent block is not in the mirror, or None to ignore them.
+
+        This base class always ignores such blocks.
+        """
         return None
 
     def _is_copy(self, event: KvEvent) -> bool:
-        """Return whether the event's blocks that are already cached are further copies, as opposed to a repeated report."""
+        """Return whether a block in ``event`` that is already mirrored means that the engine has cached a second copy of it.
+
+        If not, the engine has only reported the same block again.
+        """
         return self._has_copies
 
 
@@ -161,9 +167,10 @@ def _read_scope(event: KvEvent) -> tuple[tuple[str, ...], str]:
 
 
 def _read_tokens(event: KvEvent) -> npt.NDArray[np.uint32]:
-    """Return the tokens to hash.
+    """Return the token IDs of an engine's block-stored event, from which the routers' block hashes are computed.
 
-    All images have the same placeholders, so a digest of a block's media replaces its first token.
+    All images have the same placeholder tokens. To give different images different hashes, the first token of a block with media
+    is replaced with a digest of the media's identifiers.
     """
     ids = event["token_ids"]
     # With EAGLE, SGLang reports pairs of a token and its successor. Only the first of each pair is hashed.

@@ -62,8 +62,8 @@ class BlockTree:
         self._by_first: dict[int, Segment] = {}
         self._by_last: dict[int, Segment] = {}
         self._by_key: dict[int, Segment] = {}
-        # For each hash that is sent to routers, counts the further block sequences that start with it but have other engine
-        # hashes.
+        # Routers identify a sequence of cached blocks by a hash of its tokens. Sequences that the engine hashes differently can
+        # share that hash, as with speculative decoding. This counts, per hash, the sequences beyond the first.
         self._num_aliases = Counter[int]()
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
         # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
@@ -104,7 +104,10 @@ class BlockTree:
         return None
 
     def split_after(self, name: int) -> Segment | None:
-        """Make a block the last of its segment, and return the segment. Return None if the block is unknown."""
+        """Split a stored sequence of blocks (a segment) after the block whose engine hash is ``name``.
+
+        Return the segment that now ends with that block, or None if the block is not in the tree.
+        """
         found = self.find(name)
         if found is None:
             return None
@@ -163,13 +166,19 @@ class BlockTree:
         self._unsettled |= gone
 
     def remove_survivors(self) -> None:
-        """Remove the evicted blocks that were kept for a supposed second copy, because the copy counts have proved wrong."""
+        """Remove the blocks that stayed in the tree after an eviction because the engine seemed to have a second copy of them.
+
+        Call this if the tree turns out to hold more blocks than the engine does.
+        """
         for name in self._survivors:
             self._num_copies.pop(name, None)
         self.remove(array("Q", self._survivors).tobytes())
 
     def settle(self) -> None:
-        """Find and remove, in one scan, the evicted blocks that lie in the middle of segments."""
+        """Carry out the deferred removals of evicted blocks, in one scan of the whole tree.
+
+        A removal is deferred if the block is not at an end of a stored sequence of blocks, because only the ends are indexed.
+        """
         gone = self._unsettled
         if not gone:
             return
@@ -185,18 +194,23 @@ class BlockTree:
         for index in set(np.searchsorted(ends, candidates[is_gone], side="right").tolist()):
             if self._by_first.get(segments[index].list_names()[0]) is segments[index]:
                 self._remove_from(segments[index], gone)
-            else:  # An earlier removal has split the segment, so another scan is needed.
+            else:
+                # An earlier removal in this loop has split this sequence of blocks, so its evicted blocks must be located again.
                 self._unsettled = gone
         self.settle()
 
     def discard_unsettled(self) -> None:
-        """Drop the pending removals without a scan, on the assumption that their blocks were never in the tree."""
+        """Forget the evicted blocks that were not found in the tree's index, instead of scanning the whole tree for them.
+
+        Use this for an engine that evicts only leaves. Leaves are indexed, so such blocks are assumed not to be in the tree.
+        """
         self._unsettled.clear()
 
     def _remove_whole_segments(self, packed: bytes) -> int:
-        """Remove the segments whose hashes form the end of ``packed``. SGLang evicts such whole segments from its radix tree.
+        """Remove the stored block sequences (segments) that were evicted whole, as SGLang evicts the nodes of its radix tree.
 
-        Return the number of leading hashes in ``packed`` that the caller still has to remove.
+        ``packed`` has the evicted blocks' engine hashes, and is matched from its end until no segment fits. Return the number of
+        leading hashes that the caller still has to remove.
         """
         names = memoryview(packed).cast("Q")
         end = len(names)
@@ -206,14 +220,18 @@ class BlockTree:
         return end
 
     def _store_again(self, new: Segment) -> int:
-        """Return how many leading blocks of ``new`` an existing segment already has, and split that segment after them."""
+        """Handle newly reported blocks whose first block is already in the tree, and return how many leading ones are.
+
+        The stored sequence that holds them is split after the last common block, so that the rest of ``new`` can branch off
+        there.
+        """
         names = new.list_names()
         known = self._by_first[names[0]]
         num_common = len(known)
         if not new.names.startswith(known.names):
             num_common = sum(ours == theirs for ours, theirs in zip(known.list_names(), names, strict=False))
-        # Replace the stored router hashes if the new ones differ. That happens if the blocks' parent was unknown when they were
-        # first stored.
+        # The prefix hashes that routers use are chained from a block's parent. If the parent was unknown when these blocks were
+        # first stored, their stored hashes differ from the new ones and are replaced.
         if not new.hashes.startswith(known.hashes):
             self._unlink(known)
             self._link(new.cut(0, num_common, is_fork=True), known.cut(num_common, len(known)))
@@ -245,7 +263,7 @@ class BlockTree:
         self._link(new)
 
     def _remove_from(self, segment: Segment, gone: set[int]) -> None:
-        """Remove the evicted blocks in ``gone`` from ``segment``, and take those that were found out of ``gone``."""
+        """Remove the blocks whose engine hashes are in ``gone`` from ``segment``, and delete their hashes from that set."""
         self._unlink(segment)
         names = list(segment.list_names())
         start = 0
@@ -257,12 +275,11 @@ class BlockTree:
         gone.difference_update(names)
 
     def _link(self, *segments: Segment) -> None:
-        """Add segments to the tree's lookup tables.
+        """Add sequences of cached blocks (segments) to the tree's lookup tables.
 
-        With speculative decoding, an engine hash also covers the next token, so two segments can share a router hash.
-
-        Routers identify a segment by its first hash. Segments that start with the same one are therefore split after it, so that
-        their first parts look identical to routers and the remainders are indexed separately.
+        Routers identify a segment by the first token hash that they get for it. Two segments can share that hash, because with
+        speculative decoding the engine also distinguishes blocks by the token that follows them. Both are then split after the
+        shared hash, so that routers see one common part and two separately indexed remainders.
         """
         pending = list(segments)
         while pending:

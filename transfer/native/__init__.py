@@ -57,7 +57,10 @@ The value appears in benchmark JSON, so its wording is part of the interface. Me
 
 
 def describe_implementation(detail: str | None = None) -> str:
-    """Return ``detail``, by default :data:`DETAIL`, in the words that reports and logs use."""
+    """Return the text with which reports and logs say whether the native core or the pure-Python fallback is in use.
+
+    It is ``detail``, by default :data:`DETAIL`, with the fallback's old name "python twin" replaced.
+    """
     return (DETAIL if detail is None else detail).replace("python twin", "pure-Python fallback", 1)
 
 

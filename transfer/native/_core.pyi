@@ -11,7 +11,7 @@ import numpy.typing as npt
 from kvferry.transfer.native.fallback import Doorbell as Doorbell
 from kvferry.transfer.native.fallback import Endpoint as Endpoint
 from kvferry.transfer.native.fallback import Link as Link
-from kvferry.transfer.native.fallback import checksums as checksums  # Absent if built without xxhash.h.
+from kvferry.transfer.native.fallback import checksums as checksums  # The core lacks `checksums` if built without xxhash.h.
 from kvferry.transfer.native.fallback import copy as copy
 from kvferry.transfer.native.fallback import create_doorbell as create_doorbell
 from kvferry.transfer.native.fallback import create_ring as create_ring
@@ -20,7 +20,8 @@ _Argument = TypeVar("_Argument")
 _Result = TypeVar("_Result")
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
-_Ranges: TypeAlias = list[tuple[int, int, int, int]]  # Each entry is (offset, size, address, key), in ascending order
+# The parts of a memory region that have their own RDMA keys, as (offset, size, address, lkey or rkey), sorted by offset.
+_Ranges: TypeAlias = list[tuple[int, int, int, int]]
 
 def limit_copy(
     dst: _Bytes, src: _Bytes, dst_offsets: _Words, src_offsets: _Words, lengths: _Words, threads: int, streamed: bool
@@ -28,17 +29,19 @@ def limit_copy(
 def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
-# Returns `checksums` of the source, and copies the extents that they cover. It needs xxhash.h, and AVX2 on x86-64.
-# Arguments: dst, src, dst_offsets, src_offsets, lengths, ends.
+# Copies byte ranges from `src` to `dst`, and returns their XXH3 digests as checksums() would. It needs xxhash.h, and AVX2 on
+# x86-64. Its arguments are dst, src, dst_offsets, src_offsets, lengths and ends.
 copy_and_hash: Callable[[_Bytes, _Bytes, _Words, _Words, _Words, _Words], list[int]] | None
 
-# Like Endpoint.open_window, for `num_copies` copies of the extents that are `stride` bytes apart and do not interleave.
+# Lets peers that present `window` and `epoch` write the given byte ranges of `region`, repeated `num_copies` times at intervals
+# of `stride` bytes. The repetitions must not interleave.
 def open_strided_window(
     endpoint: Endpoint, window: int, epoch: int, region: int, offsets: _Words, lengths: _Words, stride: int, num_copies: int, /
 ) -> None: ...
 
-# Opens a window on the entries of `table` from `first` on, in a pool of `num_planes` planes in which a block is one run. Returns
-# False, and opens nothing, if an argument is invalid.
+# Lets peers that present `window` and `epoch` write the blocks whose IDs are in `table[first:]`. The pool must consist of
+# `num_planes` equal sections, in each of which a block is `run_bytes` contiguous bytes. Returns False, and permits nothing, if an
+# argument is invalid.
 def open_block_window(
     endpoint: Endpoint,
     window: int,
@@ -52,11 +55,12 @@ def open_block_window(
     /,
 ) -> bool: ...
 
-# The runs of `length` bytes that copy a block. A pool is its number of blocks, their stride, and the runs' offsets in block 0.
+# Computes the byte ranges, each of `length` bytes, that copy whole KV blocks between two pools. `source` and `target` each
+# describe a pool as (number of blocks, bytes from one block to the next, offsets of block 0's ranges).
 class BlockRuns:
     def __init__(self, source: tuple[int, int, list[int]], target: tuple[int, int, list[int]], length: int, /) -> None: ...
-    # Returns the source offsets, target offsets and lengths for the entries [first, end) of two tables, as int64. Returns None
-    # unless both are lists or tuples that have such entries, and those are ints within their pools.
+    # Returns the source offsets, target offsets and lengths, packed as int64, that copy the blocks `source[first:end]` to
+    # `target[first:end]`. Returns None unless both block tables are lists or tuples with valid int block IDs at those indices.
     def place(
         self, source: Sequence[int], target: Sequence[int], first: int, end: int, /
     ) -> tuple[bytes, bytes, bytes] | None: ...
@@ -65,47 +69,49 @@ class BlockRuns:
 def send_now(fd: int, data: bytes, flags: int) -> int: ...
 def receive_now(fd: int) -> bytes: ...
 
-# Returns function(argument). The RDMA writes, notes and background checksums that it requests start together when it ends, or
-# earlier if it makes a blocking call to the core. It must not wait for them in any other way.
+# Returns function(argument), and defers the RDMA writes, control messages and background hashing that the function requests. They
+# start together when it returns, or earlier if it makes a blocking call to the native core. The function must not wait for them
+# in any other way, because they would never start.
 def call_batched(function: Callable[[_Argument], _Result], argument: _Argument) -> _Result: ...
 
-# Lets the process's poller drive a link or an endpoint. While the poller holds the source, its poll(0) or events(0) returns
-# its results. Nothing else may poll it until remove().
+# Registers a link or an endpoint with the process-wide poller, through which a few threads serve all of them. Once wait() has
+# returned its key, fetch its results with its poll(0) or events(0). Nothing else may poll it until remove().
 class Polled:
     def __init__(self, source: Link | Endpoint, /) -> None: ...
     @property
     def key(self) -> int: ...
-    # Drives the sources until some have results or have timed out, holds those, and returns their keys.
+    # Runs the I/O of all registered links and endpoints until some have results or have timed out, and returns their keys. The
+    # poller leaves those alone until resume() is called.
     @staticmethod
     def wait() -> list[int]: ...
-    # Makes one current or future wait() return, even without keys.
+    # Makes one current or future call of wait() return, even if no link or endpoint has results.
     @staticmethod
     def interrupt() -> None: ...
-    # Lets the poller drive a link or endpoint that wait() returned again, with a timeout of `seconds`. Call wait() or interrupt()
-    # afterwards.
+    # Returns this link or endpoint to the poller after its results have been handled. wait() reports it again when it has new
+    # results, or after `seconds`. Call wait() or interrupt() afterwards.
     def resume(self, seconds: float, /) -> None: ...
     # Takes a link or endpoint that wait() returned out of the poller.
     def remove(self) -> None: ...
 
-# Computes the result of checksums() in steps. Absent if built without xxhash.h.
+# Computes the XXH3 checksums of groups of byte ranges incrementally. The core lacks this class if built without xxhash.h.
 class Hasher:
     def __init__(self, offsets: _Words, lengths: _Words, ends: _Words, /) -> None: ...
-    # Extends each checksum to the first `done` of `total` equal parts of its bytes, and returns the checksums so far.
+    # Continues hashing until each checksum covers the fraction `done` / `total` of its bytes, and returns the checksums so far.
     def advance(self, memory: _Bytes, done: int, total: int) -> list[int]: ...
-    # The bytes that have not been hashed.
+    # The number of bytes that remain to be hashed.
     @property
     def num_remaining(self) -> int: ...
 
-# The extents that a checksum covers in block 0 of a pool, whose blocks are `stride` bytes apart.
+# The byte ranges to hash for one KV block's checksum. They are given for block 0, and shift by `stride` bytes per block ID.
 class BlockPattern:
     def __init__(self, offsets: _Words, lengths: _Words, stride: int, /) -> None: ...
-    # Returns a hasher with one checksum for each block.
+    # Returns a Hasher that computes one checksum for each of the block IDs in `blocks`.
     def plan(self, blocks: Sequence[int], /) -> Hasher: ...
 
-# Advances hashers over `memory` on the process's worker threads. Raises RuntimeError if no thread can be started.
+# Computes checksums of `memory` on the process's native worker threads. Raises RuntimeError if no thread can be started.
 class HashWorkers:
     def __init__(self, memory: _Bytes) -> None: ...
-    # Starts Hasher.advance() in the background. A later call of that method does whatever is left.
+    # Runs hasher.advance() on a worker thread. To get the checksums, call hasher.advance(), which finishes any remaining work.
     def start(self, hasher: Hasher, done: int, total: int, /) -> None: ...
     # Stops the hashing. No worker reads the memory afterwards.
     def close(self) -> None: ...
@@ -114,7 +120,9 @@ class HashWorkers:
 # latest inbound batch arrived. Both are recorded from the first call on.
 def read_probes() -> tuple[float, float]: ...
 
-# `prompts.Prompt`. It holds the buffers of its three texts until it is deleted. Hashes and sizes are packed as native uint64.
+# A request's prompt, hashed in parts so that the router can compare it with earlier prompts. It is exposed as `prompts.Prompt`,
+# and keeps the buffers of `tools`, `system` and `content` until it is deleted. The parts' hashes and sizes are packed as
+# native-endian uint64.
 class Prompt:
     first_index: int
     is_text: bool
@@ -137,17 +145,20 @@ _Prompt: TypeAlias = Prompt
 class _PromptIndex:
     def __init__(self, max_hashes: int, /) -> None: ...
     def __len__(self) -> int: ...
-    # `PromptMemory.add` in router/misses/memory.py names the results.
+    # Compares a prompt with the recent ones to explain prefix cache misses, and remembers it. `PromptMemory.add` in
+    # router/misses/memory.py converts the returned tuple to named fields.
     def add(
         self, prompt: Prompt, tenant: object, variant: object, instance: object, /
     ) -> tuple[
         int, int, int, int, tuple[int, int, bool, int, int], tuple[int, bool] | None, int | None, tuple[int, int] | None
     ]: ...
     def pack_journal(self) -> bytes: ...
-    # Returns the ID of the visit. Raises ValueError.
+    # Remembers a prompt that another router has serialized with pack_journal(), and returns the ID of its new entry in this
+    # index. Raises ValueError if `journal` is malformed.
     def replay(self, journal: bytes, /) -> int: ...
 
-# The submodule `prompts`, which is documented in the headers in prompts/. Tokens are native uint32.
+# The submodule `prompts`, which scans the router's JSON request bodies and hashes their prompts. The C++ headers in prompts/
+# document it. Token IDs are packed as native-endian uint32.
 class _Prompts:
     Prompt: type[_Prompt]
     PromptIndex: type[_PromptIndex]
@@ -165,22 +176,23 @@ class _Prompts:
 
 prompts: _Prompts
 
-# A queue pair of the no-op provider (verbs_noop.hpp). It is accepted in place of a pyverbs QP, and then any object
-# in place of an MR.
+# A fake queue pair that moves no payload, for measuring the RDMA path's CPU cost without a device (verbs_noop.hpp). Functions
+# that take a pyverbs QP accept it too, and then accept any object as an MR.
 class NoopPair:
     def __init__(self, ring_fd: int, fifo_fd: int, send_depth: int, max_sges: int, mailbox: _Bytes | None) -> None: ...
     @property
     def posted_bytes(self) -> int: ...
-    # Returns the number of memory windows that the process has allocated from this provider.
+    # Returns the number of RDMA memory windows that the process has allocated from the fake (no-op) verbs provider.
     @staticmethod
     def count_windows() -> int: ...
 
-# An RDMA link. Each rail uses a connected pyverbs queue pair, which must stay open until gone_rails() reports the rail.
+# An outgoing RDMA connection to one peer, over one or more connected pyverbs queue pairs (rails). The caller must keep each queue
+# pair open until gone_rails() reports that the link has stopped using it.
 class VerbsLink(Link, metaclass=ABCMeta):
-    # Adds a rail and returns its ID.
+    # Adds the connected queue pair `pair` to the link, and returns its rail ID.
     #   sock_fd: The socket on which the handshake took place.
-    #   local_keys: The lkey of each local region, or for device memory the ranges of its pieces.
-    #   mailbox: (address, rkey, number of slots) of the target's mailbox.
+    #   local_keys: The lkey of each local region, or for GPU memory its ranges with their lkeys.
+    #   mailbox: (address, rkey, number of slots) of the peer's buffer in which this end reports completed writes.
     #   regions: (address, size, rkey, readable) of each region of the target.
     def add_rail(
         self,
@@ -190,15 +202,19 @@ class VerbsLink(Link, metaclass=ABCMeta):
         mailbox: tuple[int, int, int],
         regions: list[tuple[int, int, int, bool]],
     ) -> int: ...
-    # Returns (rail ID, ibv_wc_status of its first failed request or 0) for each rail retired since the previous call.
+    # Returns the queue pairs (rails) that the link has stopped using since the previous call, each as (rail ID, ibv_wc_status of
+    # its first failed work request or 0).
     def gone_rails(self) -> list[tuple[int, int]]: ...
-    # Returns the bytes transferred per rail since the previous call. A retired rail transfers no more.
+    # Returns the bytes that each queue pair (rail) has transferred since the previous call, by rail ID. A rail that gone_rails()
+    # has reported transfers no more.
     def carried(self) -> dict[int, int]: ...
-    # Returns how long each rail had requests posted since the previous call.
+    # Returns the seconds for which each queue pair (rail) has had work requests outstanding since the previous call, by rail ID.
     def busy_seconds(self) -> dict[int, float]: ...
-    # Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
+    # Limits the bytes in flight on each queue pair, and the work requests per ibv_post_send call. If `max_chain` is 0, each
+    # scheduled part of a transfer is posted in one call.
     def set_limits(self, max_bytes: int, max_chain: int, /) -> None: ...
-    # Retires a rail once its slices in flight have completed.
+    # These two methods take a queue pair (rail) out of use. fail_rail() treats it as broken at once, whereas drain_rail() lets
+    # its transfers in flight complete first.
     def fail_rail(self, rail: int, /) -> None: ...
     def drain_rail(self, rail: int, /) -> None: ...
     @property
@@ -209,10 +225,11 @@ def connect_verbs(endpoint: Endpoint) -> VerbsLink: ...
 # Adds a region that only an RDMA device can address, and returns its ID. Outgoing links other than RDMA must not use it.
 def register_iova(endpoint: Endpoint, iova: int, size: int) -> int: ...
 
-# Adds a rail to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). `regions` holds the
-# local pyverbs MRs by region ID, or for device memory the _Ranges of its writable pieces. `mailbox` consists of 128-byte
-# slots. They and the queue pair must stay valid while served_rails() lists the rail. Raises ValueError if the link has ended.
-# `key_policy` holds the fields of KeyPolicy in verbs.hpp.
+# Adds a queue pair (rail) to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). Raises ValueError
+# if the link has ended. `regions` has the local pyverbs MRs by region ID, or for GPU memory its writable ranges and their rkeys.
+# `mailbox` is the buffer of 128-byte slots in which the sender reports completed writes. Both, and the queue pair, must stay
+# valid while served_rails() lists the rail. `key_policy` is (whether to hand out the MRs' own rkeys instead of binding memory
+# windows, windows to preallocate, windows per transfer); see KeyPolicy in verbs.hpp.
 def serve_verbs(
     endpoint: Endpoint,
     link: int,
@@ -223,7 +240,7 @@ def serve_verbs(
     key_policy: tuple[bool, int, int] = ...,
 ) -> tuple[int, int]: ...
 
-# Returns the (offset, length) of each memory window that a target would bind for these extents.
+# Returns the (offset, length) of each RDMA memory window that a receiver would bind to let a sender write these byte ranges.
 def plan_key_ranges(
     offsets: _Words, lengths: _Words, max_count: int, stride: int = 0, num_copies: int = 1
 ) -> list[tuple[int, int]]: ...
@@ -238,9 +255,9 @@ def try_pair(pair: object, seconds: float, page: tuple[int, int, int], place: tu
 def end_served_rail(endpoint: Endpoint, link: int, rail: int, /) -> None: ...
 def served_rails(endpoint: Endpoint, link: int) -> list[int]: ...
 
-# Builds write chains of up to 1024 pages as VerbsLink does, without a device. Returns False if a page is outside
-# `ranges`.
-#   memory, key: The base address of the local offsets, and its lkey or the ranges of its pieces.
+# Builds chains of RDMA WRITE work requests, of up to 1024 pages each, as a real link does but without a device. Returns False if
+# a page is outside `ranges`.
+#   memory, key: The base address of the local offsets, and that memory's lkey or its ranges with their lkeys.
 #   ranges: (offset, size, address, rkey) of each writable range.
 #   elements: Maximum scatter/gather elements per work request.
 #   post_send: Address of a C function with the signature of ibv_post_send, or 0 to discard the chains.
@@ -255,18 +272,23 @@ def post_writes(
     post_send: int = 0,
 ) -> bool: ...
 
-# A thread that relays the router's streams (relay/relay.hpp). The descriptors are those of non-blocking sockets without TLS.
-# Both must stay open from add() until remove(). Meanwhile, nothing else may read the engine's or write to the client's.
+# A thread that forwards streamed responses from engines' sockets to clients' sockets for the router (relay/relay.hpp). The
+# sockets must be non-blocking, carry no TLS, and stay open from add() until remove(). Meanwhile, nothing else may read the
+# engine's socket or write to the client's.
 class Relay:
-    # `journal` is whether to hide token IDs, their replacement, and how many first and recent events to keep.
-    # With `trail_key`, the last field of each event is removed instead, and its values take the place of the token IDs.
+    # Starts forwarding one response's server-sent events. `journal` says what to record so that the request can continue on
+    # another engine: (whether to hide token IDs from the client, the text that replaces them, how many of the first events to
+    # keep, how many of the latest). If `trail_key` is set, it starts each event's last field, which is then stripped and recorded
+    # instead of the token IDs.
     def add(
         self, engine_fd: int, client_fd: int, journal: tuple[bool, bytes, int, int] | None, trail_key: bytes = b""
     ) -> None: ...
-    # Returns the engine's unread bytes, the bytes still to be written to the client's socket, the number of events sent, the
-    # seconds since the last one, and the token IDs, first events and recent events.
+    # Stops forwarding a response, and returns what Python needs to take it over: the unprocessed bytes from the engine, the bytes
+    # still to be written to the client, the number of server-sent events forwarded, the seconds since the last one, and the
+    # recorded (token IDs, first events, latest events).
     def remove(self, engine_fd: int) -> tuple[bytes, bytes, int, float, tuple[bytes, list[bytes], list[bytes]]]: ...
-    # Returns the engine descriptors of the streams that wait for remove(). fileno() is readable while there are new ones.
+    # Returns the `engine_fd` of each response whose forwarding has stopped since the previous call, for example at its last event
+    # or for a slow client. The caller must take those over with remove(). fileno() is readable while there are any.
     def take_halted(self) -> list[int]: ...
     def fileno(self) -> int: ...
     def close(self) -> None: ...

@@ -247,7 +247,8 @@ class InboundHandshake:
         self._is_probe = False
         self._is_served = False
         self._credentials = security.get_credentials()
-        # A REFUSE frame carries this identity. Under mTLS, it is withheld until the peer has authenticated.
+        # The local address, KV layout and model fingerprint to send to a peer whose handshake is rejected. Under mTLS, this is
+        # None until the peer has authenticated.
         self._disclosed = None if self._credentials else ours
 
     def run(self) -> None:
@@ -263,7 +264,9 @@ class InboundHandshake:
                 self._handshake()
         except OSError as error:
             log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
-            if not self._is_served:  # Once the connection belongs to a link, its failure is counted when that link ends.
+            # Count the lost connection only if the native endpoint has not taken it over yet. Otherwise it is counted when the
+            # endpoint reports the disconnect.
+            if not self._is_served:
                 self._count_refusal(Refusal.INCOMPLETE)
         except PeerUnavailableError as error:
             log.debug("could not accept connection %s", shown(peer=self._peer_name, error=error))
@@ -362,7 +365,8 @@ class InboundHandshake:
                 why="it uses GPUDirect or its version does not support them, but this sidecar runs with --verify=full",
                 hint="Run the same version of kvferry on both sides, or use --verify=sampled on this sidecar.",
             )
-        if self._verify is Verify.SAMPLED and hello.stream == 0 and not self._regions.has_device_memory:  # Warn once per link.
+        # A peer's link can have several connections. Warn about its missing checksums only on the first.
+        if self._verify is Verify.SAMPLED and hello.stream == 0 and not self._regions.has_device_memory:
             log.warning("skipping checksum verification for peer %s", shown(peer=self._peer_name, why="it sends no checksums"))
 
     def _serve(self, hello: Hello, fds: list[int]) -> RailInfo | None:

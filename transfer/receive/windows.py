@@ -37,7 +37,7 @@ class WindowOpener:
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
     def open(self, windows: Windows, grant: Grant) -> None:
-        """Allow writes to the pages of a grant that the grant table has accepted."""
+        """Let senders write the destination blocks of ``grant``, which the caller must already have validated."""
         layout = self._layout
         first, within = divmod(grant.cached_tokens, layout.block_tokens)
         is_regular = not (within or grant.tokens % layout.block_tokens or layout.layer_dims)
@@ -51,14 +51,17 @@ class WindowOpener:
 
 
 def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> None:
-    """Allow writes to the pages of any grant, including one with partial blocks or layers of unequal size."""
+    """Let senders write the destination blocks of ``grant``.
+
+    This is the general path, which also handles partial blocks and layers of unequal size.
+    """
     planes = find_writable_planes(layout, grant)
     ((offsets,), lengths), (steps,) = planes
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        # Use the compact strided form if the byte ranges repeat at a constant stride, or occur only once, as in a block-major
-        # pool.
+        # If the writable byte ranges repeat at a constant stride, pass one copy and the stride to the native core instead of
+        # listing them all. Ranges that occur only once, as in a block-major pool, qualify too.
         if shifts == [0] or (
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):

@@ -37,7 +37,7 @@ _OK = Status.OK
 
 
 class BlockSendLink(HandoffLink, Protocol):
-    """The link on which a :class:`BlockSend` is in flight."""
+    """The operations that a single-write transfer (:class:`BlockSend`) needs from its connection to the peer."""
 
     target: NodeAddress
 
@@ -142,7 +142,11 @@ class BlockSender:
         checksums: RunningChecksums | None,
         on_end: OnEnd,
     ) -> BlockSend | None:
-        """Submit all of a ticket's pages as one frame, or return None if the caller must open a full hand-off instead."""
+        """Send ``blocks`` to the destination blocks that ``ticket`` names, in a single write.
+
+        Return None if this fast path does not apply, for example because the link is busy or a block is partial. The caller must
+        then open a :class:`Handoff`, which splits the KV into several writes and queues them.
+        """
         shared = self._shared
         transmitter = shared.transmitter
         planner = self._planner
@@ -160,7 +164,8 @@ class BlockSender:
             batch_id = transmitter.reserve_unqueued(len(sends))
             batch = planner.plan(batch_id, blocks, grant) if batch_id else None
             if batch is not None and checksums is not None:
-                # Start hashing before the write is submitted, because no exception may be raised once it is in flight.
+                # Start hashing before submitting the write, because hashing can raise. The caller must not get an exception while
+                # a write still reads its blocks.
                 checksums.advance_all()
             if batch is None or not transmitter.submit_unqueued(batch, num_bytes, now, is_first=not sends):
                 return None
@@ -173,7 +178,11 @@ class BlockSender:
         return send
 
     def end(self, completion: Completion) -> bool:
-        """Finish the single-frame transfer that has completed. Return False if a full hand-off must handle the completion."""
+        """Handle the completion of a transfer that was sent as a single write: send its checksums and report its success.
+
+        Return False if the link's general :class:`Handoff` code must handle the completion instead, for example because the write
+        has failed or too many bytes remain to be hashed.
+        """
         shared = self._shared
         transmitter = shared.transmitter
         batch_id, status, num_bytes, latency = completion

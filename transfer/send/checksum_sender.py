@@ -19,10 +19,10 @@ class ChecksumSender:
         self._shared = shared
 
     def claim(self, handoff: Handoff) -> bool:
-        """Return True exactly once per hand-off, when it is time to send its checksums. The caller must hold the lock.
+        """Return whether the caller should now send a hand-off's checksums. The caller must hold the link's lock.
 
-        If the checksums are being computed in the background, that time is when the last write completes. The polling thread is
-        awake then anyway, which saves a wake-up.
+        The result is True only once per hand-off, after all of its pages are ready. If they are being hashed in the background,
+        it stays False until the last write completes. The polling thread is awake then anyway, which saves a wake-up.
         """
         session = handoff.session
         running = handoff.running_checksums
@@ -32,7 +32,7 @@ class ChecksumSender:
         return handoff.has_claimed_checksums
 
     def finish(self, handoff: Handoff) -> None:
-        """Compute and send the checksums of a hand-off whose pages have all been announced."""
+        """Compute a hand-off's checksums and send them to the receiver. All of its source pages must be ready."""
         send = partial(self._send, handoff)
         if handoff.running_checksums is not None:
             if (checksums := handoff.running_checksums.finish(send, is_awaited=True)) is not None:
@@ -41,7 +41,7 @@ class ChecksumSender:
             handoff.summing(send)
 
     def enqueue(self, ticket: Ticket, checksums: Sequence[int]) -> None:
-        """Queue the control messages that carry ``checksums``. The caller must hold the lock."""
+        """Queue the messages that carry a transfer's block checksums to the receiver. The caller must hold the link's lock."""
         shared = self._shared
         grant = ticket.grant
         for first in range(0, len(checksums), MAX_CHECKSUMS):

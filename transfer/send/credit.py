@@ -1,8 +1,10 @@
-"""Limit the total bytes in flight to all peers (invariant I9). At the limit, links wait instead of buffering.
+"""Limit the total bytes in flight to all peers with a shared budget (credit). At the limit, links wait instead of buffering.
 
-A link with nothing in flight is always admitted. Otherwise stalled peers could hold all credit and starve healthy ones. A fast
-link sends larger frames (:mod:`kvferry.transfer.send.frame_size`). Its bytes are divided by that size factor before they count
-toward the limit, so a full frame takes the same credit on every link.
+A link with nothing in flight may always send. Otherwise stalled peers could hold all credit and starve healthy ones. A fast link
+sends writes of N times the base size (:mod:`kvferry.transfer.send.frame_size`). Its bytes are divided by N before they count
+toward the limit, so a full-size write takes the same credit on every link.
+
+The limit is part of invariant I9 in ``docs/design/architecture.md``.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ __all__ = ["Credit"]
 
 
 class Credit:
-    """Thread-safe credit window that allows ``most`` bytes in flight, plus up to one batch per link."""
+    """A thread-safe budget of ``most`` bytes in flight that all outgoing links share. Each may exceed it by one write."""
 
     def __init__(self, most: int) -> None:
         self._max_bytes = most
@@ -42,7 +44,7 @@ class Credit:
             return True
 
     def give(self, nbytes: int) -> None:
-        """Release ``nbytes`` of credit, and notify waiters if usage drops below the limit."""
+        """Return ``nbytes`` to the budget of bytes in flight, and notify the waiting links if usage is now below the limit."""
         with self._lock:
             self._used -= nbytes
             waiting = list(self._waiting) if self._used < self._max_bytes else []

@@ -16,7 +16,7 @@ _RECORD = struct.Struct("<QIIIIII")
 
 
 class Kind(IntEnum):
-    """Type of a doorbell record."""
+    """The type of a record in the shared-memory ring through which a worker tells its sidecar that KV pages are ready."""
 
     PAGES = 1
     """The worker has written layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens)."""

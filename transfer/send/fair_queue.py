@@ -85,9 +85,9 @@ class FairQueue(Generic[T]):
         return min(waiting, key=lambda queue: (queue.start > self._virtual_time, queue.start + queue.frame_cost)).waiting[0]
 
     def sent(self, namespace: Namespace, nbytes: int) -> None:
-        """Dequeue the sender returned by :meth:`first` and charge ``nbytes`` to its namespace.
+        """Dequeue the sender at the head of the queue, and count the ``nbytes`` that it sent against its namespace's share.
 
-        If the sender has more frames, queue it again with :meth:`wait` before this call.
+        If the sender has more to send, first queue it again with :meth:`wait`, so that its namespace does not appear idle.
         """
         sender = self._queues[get_tenant(namespace)]
         self._num_waiting -= 1

@@ -19,14 +19,15 @@ MAX_SCALE = 64
 _FRAME_SECONDS = 0.004
 # The rate is measured over at least this many bytes, because fewer would only measure round-trip latency.
 _SAMPLE_BYTES = 4 * FRAME_BYTES
-# A link has at most this many full frames in flight, so a frame's own sending time is at least its latency divided by this
-# number.
+# At most this many full-size writes (frames) share a link at once. The estimate of the link's rate therefore assumes that sending
+# one took at least its latency divided by this number.
 _MAX_FULL_FRAMES = 4
-# A frame that took this long ends the current rate measurement, even if it was cancelled and therefore counts no bytes.
+# If a write (frame) takes this long, the link's rate is estimated anew at once, even if the write was cancelled and delivered
+# nothing. Frames thus shrink promptly on a stalled link.
 _STALL_SECONDS = 0.1
-# The size of the largest frame, in multiples of FRAME_BYTES. It fits the largest segment that a default staging pool receives at
-# once. There is a limit because the receiver can checksum a frame only after all of it has arrived, while later frames are in
-# flight.
+# The size of the largest write (frame), in multiples of FRAME_BYTES. It fits the most KV that a decode rank with default settings
+# receives into host memory at once. There is a limit because the receiver can checksum a frame only after all of it has arrived,
+# so hashing overlaps with the transfer only if further frames follow.
 _MAX_OVERSIZE = 128
 # The maximum number of contiguous byte ranges in one frame. Computing more would noticeably delay the frame's first byte.
 _MAX_RUNS = 32768
@@ -59,8 +60,8 @@ class FrameSizer:
         self._seconds += now - self._since
         self._since = now
         if latency >= _STALL_SECONDS or (self._bytes >= _SAMPLE_BYTES and self._seconds >= _FRAME_SECONDS / 4):
-            # Bound the rate by the frame's latency too, because interleaved frames complete in quick succession even on a slow
-            # link.
+            # Concurrent writes finish close together even on a slow link, so the time between completions can overstate the
+            # link's rate. Use the oldest write's latency to set a lower bound on the elapsed time.
             rate = self._bytes / max(self._seconds, latency / _MAX_FULL_FRAMES)
             self.scale = max(1, min(MAX_SCALE, int(rate * _FRAME_SECONDS / FRAME_BYTES)))
             self._bytes = 0

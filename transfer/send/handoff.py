@@ -64,7 +64,8 @@ class Handoff:
     failing = False
     is_whole = False
     has_claimed_checksums = False
-    # The batch ID of the frame in flight that exceeds the usual size because the link was uncontended, or 0 if there is none.
+    # On an uncontended link, a hand-off may send one write above the usual size limit at a time. This is the batch ID of that
+    # write while it is in flight, and otherwise 0.
     oversized = 0
     running_checksums: RunningChecksums | None = None
 
@@ -123,7 +124,7 @@ class Handoff:
         return self._link.wait_for_room(self, seconds)
 
     def finish(self) -> Future[HandoffReport]:
-        """Mark all pages as announced, and return a future for the hand-off's report or error.
+        """Declare that all pages have been passed to :meth:`ready`, and return a future for the hand-off's report or error.
 
         The source blocks may be reused once the future is done, whether it succeeded or failed.
         """

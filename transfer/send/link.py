@@ -193,11 +193,15 @@ class Link:
         checksums: RunningChecksums | None,
         on_end: OnEnd,
     ) -> BlockSend | None:
-        """Submit all of a ticket's pages as one frame, or return None if the caller must open a full hand-off instead."""
+        """Send ``blocks`` to the destination blocks that ``ticket`` names, in a single write.
+
+        Return None if this fast path does not apply, for example because the link is busy or a block is partial. The caller must
+        then use :meth:`open`, whose hand-off splits the KV into several writes and queues them.
+        """
         return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end)
 
     def promote_sends(self) -> None:
-        """Convert the single-frame transfers in flight to full :class:`Handoff` objects."""
+        """Convert the transfers on the single-write fast path to :class:`Handoff` objects, which handle aborts and failures."""
         with self._lock:
             if self._sends:
                 self._block_sender.promote()
@@ -261,7 +265,7 @@ class Link:
     def turn(self, seconds: float) -> None:
         """Run one polling iteration: wait up to ``seconds``, process completions and deadlines, and submit queued frames."""
         done = self.carrier.poll(seconds)
-        # If the connection has ended since the poll, poll once more, because its last completions give the cause.
+        # If the connection has ended, collect its remaining completions too, because their statuses tell why it ended.
         if has_ended := self.carrier.ended:
             done = [*done, *self.carrier.poll(0.0)]
         elif done and not self._handoffs:
@@ -353,8 +357,8 @@ class Link:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            # Wake up by the latest hand-off's deadline even if it has ended. A new hand-off with the same timeout then expires
-            # after this wait, and need not interrupt it.
+            # Sleep no longer than until the deadline of the most recently started hand-off, even if that hand-off is over. The
+            # next hand-off with the same timeout then has a later deadline, so starting it need not wake the polling thread.
             if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:

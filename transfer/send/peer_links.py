@@ -86,7 +86,8 @@ class PeerLinks:
         known = self._peers.get(peer)
         if known is not None and known.state is LinkState.ESTABLISHED:
             return known.state
-        # Old entries are not pruned on a request for an established link, because pruning takes 0.15 ms for 1,000 peers.
+        # Forget the peers whose backoff ended long ago. That takes 0.15 ms for 1,000 peers, so the common case above, in which
+        # the peer is already connected, skips it.
         self._prune_expired(now)
         entry = self._peers.setdefault(peer, _Peer())
         before = entry.state

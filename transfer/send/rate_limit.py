@@ -12,7 +12,7 @@ __all__ = ["Pacer", "RateLimiter"]
 
 _FRAME_SECONDS = 0.002
 _MIN_FRAME_BYTES = 64 << 10
-# The limiter allows a burst of this much unused time, so that a polling thread that wakes up late can catch up.
+# The token bucket saves up at most this many seconds of unused bandwidth, so that a sender that wakes up late can catch up.
 _BURST_SECONDS = 0.005
 _BACKGROUND_SHARE = 1 / 16
 
@@ -74,5 +74,5 @@ class Pacer:
         return self._start
 
     def consume(self, nbytes: int) -> None:
-        """Record that the bytes that :meth:`schedule` admitted were sent."""
+        """Deduct ``nbytes``, which have just been sent, from the bytes that this link has reserved under the send-rate limit."""
         self._reserved_bytes -= nbytes

@@ -76,9 +76,10 @@ class TrafficScheduler(Generic[T]):
         return None
 
     def sent(self, traffic: TrafficClass, namespace: Namespace, nbytes: int) -> None:
-        """Dequeue the sender returned by :meth:`next` and count its frame as in flight.
+        """Dequeue the sender that :meth:`next` has chosen, and count the ``nbytes`` that it sent as in flight.
 
-        If the sender has more frames, queue it again with :meth:`wait` before this call.
+        If the sender has more to send, first queue it again with :meth:`wait`, so that fair queueing does not take its namespace
+        for idle.
         """
         self._queues[traffic].sent(namespace, nbytes)
         self._num_waiting -= 1

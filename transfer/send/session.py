@@ -24,7 +24,7 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["BACKGROUND_FRAME_BYTES", "FRAME_BYTES", "MAX_WAITING_FRAMES", "TRANSITIONS", "Session", "SessionState"]
 
 FRAME_BYTES = 4 << 20
-"""Maximum payload of a frame, the unit of scheduling, until the link has proved fast enough for larger ones."""
+"""The initial size limit of a frame, which is one of the writes into which a hand-off is split. Fast links raise the limit."""
 
 BACKGROUND_FRAME_BYTES = 1 << 20
 """Maximum payload of a background frame.
@@ -119,7 +119,9 @@ class Session:
         (self._layers, _), self._cell_bytes, self._is_block_major = find_overlap(layout, ticket.layout)
         self._num_expected_cells = len(self._layers) * (grant.tokens - grant.cached_tokens)
         self._checksums_pending = bool(checked_blocks(ticket.layout, grant))
-        self._queued: deque[PagesReady] = deque()  # Queued page ranges are cut into frames when they are dequeued.
+        # The ranges of layers and tokens that are ready but unsent. They are split into writes (frames) only when they are
+        # dequeued.
+        self._queued: deque[PagesReady] = deque()
         self._in_flight: dict[int, tuple[PagesReady, int]] = {}  # Maps each frame ID to its pages and its size in bytes.
 
     @property
@@ -193,7 +195,8 @@ class Session:
                 return True
             span = PagesReady(first, end - first, span.first_token, span.tokens)
         num_frames = self._count_frames(span)
-        # An empty queue accepts any span. Otherwise a span larger than the limit could never be sent.
+        # The limit on queued data does not apply to an empty queue. Otherwise a range of pages above the limit could never be
+        # sent.
         if self._queued and self._num_queued + num_frames > MAX_WAITING_FRAMES:
             return False
         self._announced = self._announced or Coverage(len(self._layers))
@@ -206,7 +209,7 @@ class Session:
         return True
 
     def ready_all(self, now: float) -> None:
-        """Queue all of the hand-off's pages and mark the end of announcements. Do nothing if the hand-off has failed.
+        """Queue all of the hand-off's pages for sending, and record that no more will follow. Do nothing if it has failed.
 
         Raises InternalError if :meth:`ready` has already queued any page.
         """
@@ -228,13 +231,13 @@ class Session:
         self._last_ready = now
 
     def count_ready_layers(self) -> int:
-        """Return the number of leading layers, among those that the target holds, whose pages have all been announced."""
+        """Return how many leading layers, of those that the receiver holds, the engine has reported as ready for all tokens."""
         if self._announced is None:
             return len(self._layers) if self._num_announced_cells else 0
         return self._announced.whole_layers(self._ticket.grant.cached_tokens, self._ticket.grant.tokens)
 
     def count_queued_frames(self) -> int:
-        """Return how many frames of the base size the queued pages would fill."""
+        """Return the amount of KV that waits to be sent, as a number of writes (frames) of this hand-off's initial frame size."""
         return self._num_queued
 
     def scale_frames(self, scale: int) -> None:
@@ -249,7 +252,10 @@ class Session:
         return (self._next or self._choose_frame())[1]
 
     def take(self, frame_id: int, now: float) -> PagesReady:
-        """Dequeue the next frame and mark it as in flight under ``frame_id``. Queued frames of adjacent layers are merged."""
+        """Dequeue and return the layers and tokens to send in the next write (frame), and mark them as in flight.
+
+        ``frame_id`` identifies the write. Queued ranges of adjacent layers are merged into it.
+        """
         frame, nbytes, count = self._next or self._choose_frame()
         span = self._queued[0]
         if count == len(self._queued):
@@ -285,7 +291,7 @@ class Session:
         self._advance()
 
     def finish(self) -> None:
-        """Mark the end of announcements. The session fails with ProtocolError if any expected page was not announced."""
+        """Record that the engine will report no more ready pages. If any is missing, the hand-off fails with ProtocolError."""
         if self._error is not None:
             return
         self._transition(SessionEvent.ANNOUNCED_ALL)
@@ -297,7 +303,7 @@ class Session:
 
     @property
     def needs_checksums(self) -> bool:
-        """Whether all pages have been announced and their checksums still have to be sent."""
+        """Whether the engine has reported all pages as ready, and their checksums still have to be sent to the receiver."""
         return self._state is SessionState.CLOSING and self._checksums_pending
 
     def vouched(self) -> None:

@@ -64,7 +64,8 @@ class Transmitter:
         self._throttled_until = math.inf  # A frame that the rate cap has delayed is retried at this time.
         self._scheduler: TrafficScheduler[Handoff] = TrafficScheduler(weights)
         self._has_weights = bool(weights)
-        self._deferred: Batch | None = None  # A batch is kept here while the transport's queue is full.
+        # A write that the transport did not accept because its queue was full. It is submitted again later.
+        self._deferred: Batch | None = None
         # Maps each batch ID to its hand-off, its bytes in flight and its share of the sidecar's byte budget.
         self._in_flight: dict[int, tuple[Handoff, int, int]] = {}
         self._sizer = FrameSizer()
@@ -75,7 +76,10 @@ class Transmitter:
         return min(frame_bytes(traffic), self._pacer.limiter.max_frame_bytes) if self._pacer else frame_bytes(traffic)
 
     def send_announced(self, handoff: Handoff, now: float, *, was_idle: bool) -> None:
-        """Submit or queue a hand-off's new frames. ``was_idle`` means that it had no frames queued before."""
+        """Send the pages of ``handoff`` that have just become ready, or queue them if the link is busy.
+
+        ``was_idle`` means that the hand-off had no unsent pages before, and is therefore not in the scheduler's queue yet.
+        """
         session = handoff.session
         scheduler = self._scheduler
         is_clear = (
@@ -150,7 +154,7 @@ class Transmitter:
         return handoff
 
     def end_oversized(self, handoff: Handoff) -> None:
-        """Put a hand-off back in the send queue, which it left while it had a frame above the usual size limit in flight."""
+        """Let a hand-off send again after its extra large write has completed. It sends nothing else during such a write."""
         handoff.oversized = 0
         if handoff.session.has_frames:
             self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
@@ -174,7 +178,7 @@ class Transmitter:
         return deferred.id
 
     def stop(self) -> None:
-        """Drop everything that is queued."""
+        """Discard the link's queue of hand-offs that wait to send, and its unsent control messages."""
         self._scheduler = TrafficScheduler()
         self.control_messages.clear()
 
@@ -185,7 +189,7 @@ class Transmitter:
         self._in_flight.clear()
 
     def get_retry_time(self, now: float) -> float:
-        """Return when to call :meth:`send` again even if nothing completes."""
+        """Return when to retry sends that a full transport queue or the rate limit has delayed, or infinity if there are none."""
         return (
             min(now + _RETRY_SECONDS, self._throttled_until) if self.control_messages or self._deferred else self._throttled_until
         )
@@ -220,10 +224,13 @@ class Transmitter:
         return counted
 
     def _choose_oversize(self, handoff: Handoff) -> int:
-        """Return the size of an extra large frame as a multiple of FRAME_BYTES, or 0 if other traffic needs fair scheduling.
+        """Return the size of an extra large write (frame) for ``handoff``, as a multiple of FRAME_BYTES.
 
-        The hand-off sends nothing else until such a frame completes. The frame does not count toward the link's bytes in flight.
-        A later hand-off is therefore admitted at once, and the transport interleaves small parts of both hand-offs' frames.
+        Return 0 if frames must keep their usual size, because the link is rate-limited or must be shared fairly with other
+        traffic.
+
+        The hand-off sends nothing else until an extra large frame completes. That frame does not count toward the link's limit on
+        bytes in flight, so a later hand-off can start at once, and the transport interleaves the data of both.
         """
         if self._pacer or self._has_weights or len(self._handoffs) > _MAX_OVERSIZED:
             return 0
@@ -257,9 +264,9 @@ class Transmitter:
 
 
 def _measure_unqueued(nbytes: int) -> tuple[int, int]:
-    """Return what a frame that bypasses the scheduler adds to the link's bytes in flight and to the sidecar's byte budget.
+    """Return how many bytes a write that bypasses the send queue counts toward the (per-link, sidecar-wide) in-flight limits.
 
-    A frame above FRAME_BYTES adds nothing for the link and only FRAME_BYTES for the sidecar, so that it does not block later
+    A write above FRAME_BYTES counts as 0 for the link and as FRAME_BYTES for the sidecar, so that it does not block later
     hand-offs.
     """
     return (nbytes, nbytes) if nbytes <= FRAME_BYTES else (0, FRAME_BYTES)

@@ -43,7 +43,7 @@ class Faults:
     """A batch is delayed by ``delay_seconds`` and blocks the batches behind it."""
     delay_seconds: float = 0.1
     partial_accept: float = 0.0
-    """A submit call accepts only some of its batches, or none, or a control message is rejected."""
+    """The probability of simulating a full send queue, which rejects a control message or some or all submitted batches."""
     corrupt: float = 0.0
     """One byte of a batch is silently corrupted at the destination."""
     peer_death: float = 0.0

@@ -152,7 +152,8 @@ class ReconnectingLink(NativeLink):
             with self._lock:
                 self._resend_queue.extend(data for _, data in self._recent_notes)
                 self._recent_notes.clear()
-            # A lost stream needs no warning if it has already been replaced, as when it has moved to a better port.
+            # Log a closed connection at INFO instead of WARNING if its replacement is already up, as after a deliberate switch to
+            # a better port.
             is_replaced = self.left() >= self._target_streams
             level = logging.INFO if is_replaced else logging.WARNING
             log.log(level, "streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
@@ -180,7 +181,10 @@ class ReconnectingLink(NativeLink):
         self._schedule_dial(0, 0.0)
 
     def _schedule_dial(self, num_failures: int, delay: float) -> None:
-        """Queue an attempt to connect one more stream. A link that has none goes ahead of those that still work."""
+        """Queue an attempt to add one connection (stream) to this link.
+
+        If the link has no connection left, the attempt has priority over those of other links that still work.
+        """
         dial = partial(self._redial, num_failures)
         with self._lock:
             is_urgent = not self.left()

@@ -32,7 +32,8 @@ class LinkSources:
         self._sources = sources
         self._streams: dict[str, str] = {}  # Maps each socket's name in /proc/self/fd to its source address.
         self._destinations: list[str] = []
-        # Whether a stream is connecting from a source address that was chosen after the streams were last redistributed.
+        # Whether a TCP connection is being opened from a source address that is still valid. Changing the link's source addresses
+        # resets this flag.
         self._is_connecting = False
 
     def choose(self, stream: int) -> str:
@@ -64,20 +65,20 @@ class LinkSources:
             if not self._streams.keys() <= descriptors.keys():
                 descriptors = _list_descriptors()
             self._forget_closed(descriptors)
-            # Count the connected streams, the one that is connecting, and those that were shut down to move but have not
-            # reconnected.
+            # Count all TCP connections that need one of the new source addresses: the open ones, one that is being opened, and
+            # those that an earlier change of addresses has shut down and that have not reconnected yet.
             num_streams = len(self._streams) + self._is_connecting + len(self._destinations)
             self._is_connecting = False
             vacant = Counter(sources[index % len(sources)] for index in range(num_streams))
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
-                    # Stop counting the moved stream now, because its descriptor may stay open until after its replacement has
-                    # connected.
+                    # This connection is shut down so that it reconnects from another source address. Forget it now: its
+                    # descriptor may stay open until after its replacement has connected, and both would then be counted.
                     del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
-                        # The descriptor no longer refers to this socket, because Python closes its own after connecting. List the
-                        # descriptors again to find the native core's duplicate.
+                        # The listed descriptor was Python's, which is closed once the native core has duplicated it. Read
+                        # /proc/self/fd again to find the duplicate, through which the socket can be shut down.
                         descriptors = _list_descriptors()
             self._sources = sources
             self._destinations = list(vacant.elements())

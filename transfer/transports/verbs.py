@@ -146,7 +146,8 @@ class _Dialer:
         self._token = ""
         # Counts all connection attempts, failed ones too, because a version 0.1 peer chooses its port by the attempt's number.
         self._num_attempts = 0
-        self._last_reached = self.endpoint  # Later rails connect to the peer address that accepted the previous connection.
+        # The peer's TCP address that last accepted a handshake. The handshakes of the link's further queue pairs use it too.
+        self._last_reached = self.endpoint
         native_link = connect_verbs(self.regions.endpoint)
         self.link = RdmaLink(
             native_link, self.target, self._join, self.clock, adapters.uses, adapters.steering, self.search, self._list_ports

@@ -68,7 +68,8 @@ class _Rail:
     is_outdated: bool = False  # Whether this queue pair still works, but is to be replaced with one on a better route.
     # Whether this host ended the queue pair on purpose, because its local port changed or its route is dead.
     is_cut: bool = False
-    # The time since which the rail's route has seemed dead and the rail has delivered nothing, or infinity.
+    # The time since which this queue pair has delivered nothing while its RDMA route has seemed dead, or infinity if that is not
+    # so. The queue pair is closed if this lasts too long.
     suspect_since: float = math.inf
 
 
@@ -133,7 +134,7 @@ class RdmaLink(ReconnectingLink):
         self._is_starting = False
 
     def choose(self, ways: Ways, peer: IPAddress | None = None) -> tuple[Port, Gid]:
-        """Select the port and source GID for the next rail. ``peer`` is the address of its TCP connection."""
+        """Pick the local port and GID for the link's next queue pair. ``peer`` is the peer's IP address in the TCP handshake."""
         with self._queues_lock:
             now = self._clock.now()
             self._ways = ways
@@ -148,7 +149,11 @@ class RdmaLink(ReconnectingLink):
             return self._ports.choose(ways, now)
 
     def _narrow(self, ways: Ways, peer: IPAddress | None, now: float) -> Ways:
-        """Remove the candidate ports that are known not to work. If a transfer is waiting, keep only the likeliest to work."""
+        """Filter the candidate local ports and GIDs (``ways``) for a new queue pair by the known results of their RDMA routes.
+
+        Candidates that have failed lately are dropped if there are better ones. If the link is starting or has no queue pair
+        left, only those that are likeliest to reach the peer are kept.
+        """
         if self._search is None or not self._sources:
             return ways
         sources = [self._sources[str(port)] for port, _ in ways]
@@ -259,9 +264,10 @@ class RdmaLink(ReconnectingLink):
 
     @contextlib.contextmanager
     def trying(self, port: Port) -> Iterator[tuple[int, int]]:
-        """Wrap a connection attempt on ``port``. An exception puts the port in backoff.
+        """Return a context for one attempt to connect a queue pair on the local ``port``. An exception puts the port in backoff.
 
-        Yield the consecutive failures on this port, and the failures on all ports since the link last connected a queue pair.
+        The context yields two counts, by which the peer varies its own choice of port: the consecutive failures on this port, and
+        the failures on all ports since the link last connected a queue pair.
         """
         try:
             yield self._ports.count_failures(port)
@@ -338,7 +344,8 @@ class RdmaLink(ReconnectingLink):
                     self._uses.uncounted.add(self._count_traffic)
                 return 0
             self._uses.uncounted.discard(self._count_traffic)
-            self._count_traffic()  # Count the traffic after collecting the ended rails, so that their byte counts are final.
+            # Update the per-port byte counters only after listing the ended queue pairs, so that their last bytes are included.
+            self._count_traffic()
             gone = [(self._queues.pop(number), WorkStatus(why)) for number, why in ended]
             for rail, why in gone:
                 if rail.is_draining:

@@ -142,7 +142,7 @@ class _RailOwner(Protocol):
 
 @dataclass(eq=False)
 class _Opened:
-    """An adapter with its registrations by region ID, and the number of connections that are being set up on it."""
+    """An open RDMA device, its memory registrations by region ID, and the number of connections being set up on it."""
 
     adapter: Adapter
     regions: dict[int, Registered] = field(default_factory=dict)
@@ -225,7 +225,7 @@ class Adapters:
             self._publish()
 
     def deregister(self, region: int) -> None:
-        """Deregister a region from every device. A peer that reads it afterwards loses its rail."""
+        """Deregister a memory region from every RDMA device. If a peer reads it afterwards, that peer's queue pair fails."""
         with self._changing:
             with self._lock:
                 memory = self._memories.pop(region, None)
@@ -288,10 +288,10 @@ class Adapters:
         return self._use(*choose(sorted(ways or find_routes(ports, peer), key=order)))
 
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
-        """Return a context with the local port and GID on which to accept a rail from ``node``.
+        """Choose the local port and GID for an incoming queue pair from ``node``, and return a context manager that yields them.
 
-        ``attempt`` seeds the choice for peers that run kvferry 0.1. It must differ in each handshake, so that a retry can get
-        another port.
+        Peers that run kvferry 0.1 do not report their failed attempts, so their port is chosen pseudo-randomly with the seed
+        ``attempt``. It must differ in each handshake, so that a retry can get another port.
         """
         ports = self.require_ports()
         gpu = self.steering.gpu

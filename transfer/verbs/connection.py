@@ -45,7 +45,7 @@ INLINE_BYTES = 72
 SEND_DEPTH = DEFAULT_RDMA.queue_depth
 """Default send queue depth of a queue pair.
 
-It fits a few of the units in which writes are posted, each of up to 1,024 requests.
+The native core posts up to 1,024 work requests at a time, and the queue has room for a few such groups.
 """
 _MIN_SEND_DEPTH = 1026
 """The smallest send queue depth that the native core accepts.

@@ -49,7 +49,8 @@ class Inventory:
             self._has_had_ports = True
             self._absence = f"{', '.join(map(str, self.selected))} disappeared from this host"
         try:
-            # Select without the assignment of ports to GPUs, so that the other ports stay in use if the assigned ones disappear.
+            # Ignore --rdma-gpu-devices here. Otherwise the selection would fail if all ports that it names disappeared, and the
+            # host's other ports would go unused.
             selected = select_ports(supported, replace(self._settings, gpu_devices=GpuDevices()))
         except ConfigError as error:
             selected = ()

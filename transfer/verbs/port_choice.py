@@ -29,7 +29,7 @@ class _Backoff:
 
 
 class PortChoice:
-    """Port selection for one link, which reports each rail that connects or fails.
+    """Chooses the local RDMA port for each queue pair (rail) to one peer. The caller reports each that connects or fails.
 
     A failed port enters exponential backoff, during which it is chosen only as a last resort.
     """
@@ -50,10 +50,10 @@ class PortChoice:
         self._next_move = None
 
     def set_evidence(self, proven: Collection[Port], blocked: Collection[Port]) -> None:
-        """Apply the results of route tests to the choice of local ports.
+        """Update the choice of local RDMA ports with the results of test writes to the peer.
 
-        The ``proven`` ports reach the peer, so their backoff is shortened. The ``blocked`` ones do not, so no queue pair moves to
-        them.
+        The ``proven`` ports have reached the peer, so their backoff is shortened. The ``blocked`` ports have not, so no working
+        queue pair is replaced with one on them.
         """
         self._blocked = blocked
         self._next_move = None
@@ -66,11 +66,11 @@ class PortChoice:
 
     @property
     def has_failed(self) -> bool:
-        """Whether any rail or attempt of the link has failed."""
+        """Whether a broken queue pair or a failed attempt to connect to this peer has ever put a local port in backoff."""
         return bool(self._backoffs)
 
     def move(self, old: Port, new: Port) -> None:
-        """Move one queue pair's count from ``old`` to ``new``, which describe the same port before and after a change."""
+        """Count one queue pair under ``new`` instead of ``old``, after a rescan has changed the attributes of its RDMA port."""
         self.remove(old)
         self._rails[new] += 1
 
@@ -104,27 +104,28 @@ class PortChoice:
         return self._num_failures[port], self._num_link_failures
 
     def made(self, port: Port) -> None:
-        """Record that a rail connected on ``port``, which ends its backoff."""
+        """Record that a queue pair has connected on the local ``port``, which ends that port's backoff."""
         self._rails[port] += 1
         self._next_move = None
         self._num_link_failures = 0
         del self._num_failures[port]
-        if port in self._backoffs:  # End the backoff but keep its count, so that a flapping port backs off longer each time.
+        # End the port's backoff, but remember how many it has had, so that a flapping port backs off longer each time.
+        if port in self._backoffs:
             self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
 
     def broke(self, port: Port, now: float) -> None:
-        """Record that an established rail on ``port`` failed."""
+        """Record that a connected queue pair on the local ``port`` has failed, and put that port in backoff."""
         self._rails[port] -= 1
         self._back_off(port, now)
 
     def shed(self) -> Port:
-        """Take one RDMA connection (rail) off the least preferred port that has any, and return that port."""
+        """Return the least preferred port in use, and decrement its queue pair count. The caller closes a queue pair on it."""
         port = max(+self._rails, key=self._rank)
         self.remove(port)
         return port
 
     def remove(self, port: Port) -> None:
-        """Record that a rail ended through no fault of ``port``."""
+        """Decrement the queue pair count of ``port`` without putting it in backoff, because the port was not at fault."""
         self._rails[port] -= 1
         self._next_move = None
 

@@ -46,12 +46,12 @@ class PortUses:
             self._uses.setdefault(str(port), _Use())
 
     def made(self, port: Port) -> None:
-        """Record that a rail connected on ``port``."""
+        """Count one more active outgoing queue pair on ``port``."""
         with self._lock:
             self._uses[str(port)].num_rails += 1
 
     def ended(self, port: Port, *, broke: bool) -> None:
-        """Record that a rail ended. ``broke`` distinguishes a failure from the shutdown of its link."""
+        """Count one less active queue pair on ``port``. If ``broke`` is set, also count it as a failure of that port."""
         with self._lock:
             self._uses[str(port)].num_rails -= 1
             self._uses[str(port)].num_broken += broke

@@ -152,21 +152,25 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The peer's first attempt got the port nearest to our GPU, and failed. Discount that failure, so that the next
-            # attempt gets the port that best matches the peer's.
+            # The peer's failure counts decide which local port it gets next. Its first attempt used the port nearest to our GPU,
+            # which is outside that rotation. Subtract that failure, so that the rotation starts with the local port that best
+            # matches the peer's.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
-    # If the preferred local port does not have the name of the peer's port, it may be on another rail and be the one that fails.
-    # Retries therefore rotate through all ports.
+    # Ports with the same name on both hosts, such as mlx5_0/1, are assumed to share a rail of the fabric. If the best local port
+    # is named differently from the peer's, it may be unreachable, so the peer's retries cycle through all local ports.
     if str(best[0]) != peer.port:
         return [best, *others][on_link % (1 + len(others))]
-    # Every second retry returns to the local port with the same name as the peer's, because no other can work if the fabric's
-    # rails are isolated from each other.
+    # The peer's retries alternate between the local port that has the same name as the peer's port, and each other port in turn.
+    # Equal names suggest the same rail of the fabric, and only that port can work if the rails are isolated from each other.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best
 
 
 def _apply_exclusions(ports: list[Port], peer: QueueAddress) -> list[Port]:
-    """Return ``ports`` without the GIDs that the initiator excludes, unless that leaves none that it could reach."""
+    """Return the local ``ports`` without the GIDs that the connecting peer has asked this host to avoid.
+
+    If the peer is unlikely to reach any remaining GID, return ``ports`` unchanged.
+    """
     if not peer.excluded:
         return ports
     remaining = []

@@ -70,7 +70,8 @@ class PortWatcher:
                 self._wake_fd = wake_fd
                 self._peers = KnownPeers()
             adapters.follow(settings, self._peers, self._request_scan)
-            # Give the pool the scan's result now, so that it can explain a missing port before the watcher's thread has run.
+            # Pass the discovered RDMA ports to `adapters` now, so that it can report why a port is not in use even before the
+            # watcher's thread has made its first scan.
             if ports is not None:
                 adapters.update(ports)
             self._followers.append(adapters)

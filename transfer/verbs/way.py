@@ -1,4 +1,4 @@
-"""The local end of a rail, and whether it still works after the host has changed."""
+"""Describes the local RDMA device and GID of a queue pair, and checks that they are still usable after a port has changed."""
 
 from __future__ import annotations
 

@@ -22,7 +22,10 @@ _MAX_BITMAP_BYTES = 64 << 20
 
 @dataclass(slots=True)
 class _BatchProgress:
-    """Progress of one batch. ``seen`` has one bit per slice and is freed when the batch completes or fails."""
+    """Tracks which parts (slices) of one incoming batched write have arrived.
+
+    The bitmap ``seen`` has one bit per slice, and is freed when the write completes or fails.
+    """
 
     op: int
     identity: tuple[int, int, int, bytes]
@@ -37,14 +40,21 @@ def _identity(command: Command) -> tuple[int, int, int, bytes]:
 
 
 class Arrivals:
-    """Slice tracker for one link. Call :meth:`begin` for every WRITE command and :meth:`landed` once its payload is stored."""
+    """Tracks which parts (slices) of one peer's batched writes have arrived, to detect completion and duplicates.
+
+    Call :meth:`begin` for every WRITE command, and :meth:`landed` once its payload is stored.
+    """
 
     def __init__(self) -> None:
-        self._batches: dict[int, _BatchProgress] = {}  # The key is the batch's wire ID modulo _HISTORY_SIZE.
+        # The progress of recent incoming writes. The key is the sender's batch ID modulo _HISTORY_SIZE, so new entries replace
+        # old ones.
+        self._batches: dict[int, _BatchProgress] = {}
         self._bitmap_bytes = 0
 
     def begin(self, command: Command) -> Status | None:
-        """Return None if the slice should be stored, or else the status to reply with (OK for a duplicate).
+        """Check one incoming part (slice) of a batched write, and return None if its payload should be stored.
+
+        Otherwise return the status to reply with: OK for a duplicate, or the error with which the batch has already failed.
 
         Raises:
             MalformedError: The slices of a batch disagree, or too many slices are in flight.
@@ -72,12 +82,12 @@ class Arrivals:
         return None
 
     def landed(self, command: Command) -> int | None:
-        """Record a stored slice. Return the batch's size in bytes if this completes it, otherwise None."""
+        """Record that one part of a batched write is stored. Return the batch's bytes if it is now complete, else None."""
         progress = self._find(command)
         if progress is None or not progress.num_missing or progress.failed is not Status.OK:
             return None
         byte, bit = divmod(command.slice, 8)
-        # Two TCP connections have delivered the same slice concurrently, so it is counted only once.
+        # A retransmission on another TCP connection can deliver the same part of a write twice. Count it only once.
         if progress.seen[byte] >> bit & 1:
             return None
         progress.seen[byte] |= 1 << bit
@@ -89,7 +99,7 @@ class Arrivals:
         return progress.nbytes
 
     def refused(self, command: Command, status: Status) -> None:
-        """Record a failed slice. The rest of its batch is then rejected with the same status."""
+        """Record that one part of a batched write was rejected, so that its other parts are rejected with the same ``status``."""
         progress = self._find(command)
         if progress is not None and progress.num_missing:
             progress.failed = status

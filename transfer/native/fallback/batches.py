@@ -20,9 +20,12 @@ __all__ = ["Batch", "Batches", "Completion", "Job", "overlap"]
 _MAX_BATCHES = 1024
 _MAX_EXTENTS = 1 << 20
 _LOWER_CLASS_PERIOD = 16
-"""Every 16th slice comes from a lower traffic class, so that no class starves."""
+"""Every 16th part of a transfer (slice) that a link sends is taken from a lower-priority traffic class, so that none starves."""
 _LOWEST_CLASS_PERIOD = 4 * _LOWER_CLASS_PERIOD
-"""Every 64th slice comes from the lowest class. Under full load the classes get 60, 3 and 1 of every 64 slices."""
+"""Every 64th part of a transfer (slice) that a link sends is taken from the lowest-priority traffic class.
+
+Under full load, the three classes thus get 60, 3 and 1 of every 64 slices.
+"""
 
 Completion = tuple[int, Status, int, float]
 """(batch ID, status, bytes transferred or 0 on failure, seconds since submission)."""
@@ -98,7 +101,7 @@ class Batch:
 
 
 class Job(NamedTuple):
-    """One slice of a batch to transfer."""
+    """The unit that a link schedules and sends: one part of bounded size (a slice) of a batched read or write."""
 
     batch: Batch
     slice: int
@@ -150,7 +153,10 @@ class Batches:
         return Status.OK
 
     def take(self, may: Callable[[Batch], bool] = lambda batch: True) -> Job | None:
-        """Return the next scheduled slice among the batches that satisfy ``may`` and mark it in flight, or return None."""
+        """Choose the next part (slice) of a queued batch to transfer, mark it as in flight and return it.
+
+        Only batches for which ``may`` returns True are considered. Return None if there is nothing to transfer.
+        """
         self._num_taken += 1
         first = 2 if self._num_taken % _LOWEST_CLASS_PERIOD == 0 else 1 if self._num_taken % _LOWER_CLASS_PERIOD == 0 else 0
         for queue in (*self._queues[first:], *reversed(self._queues[:first])):
@@ -174,7 +180,7 @@ class Batches:
         return any(batch.has_slices and may(batch) for queue in self._queues for batch in queue)
 
     def put_back(self, job: Job, now: float) -> None:
-        """Requeue a slice that was not sent or whose stream failed. It is retried unless its batch has ended."""
+        """Requeue part of a batch that was not sent or whose TCP connection failed. It is retried unless the batch has ended."""
         batch = job.batch
         was_queued = batch.has_slices
         self._clear_in_flight(job)
@@ -248,7 +254,7 @@ class Batches:
         self._release_op(batch)
 
     def _release_op(self, batch: Batch) -> None:
-        """Free the batch's wire ID once no reply can refer to it."""
+        """Free the ID that identifies ``batch`` to the peer, if the batch is complete and no reply to it is outstanding."""
         if batch.complete and not batch.on_way and self._by_op.pop(batch.op, None) is not None:
             self._slots.discard(batch.op % OP_SLOTS)
 
@@ -278,7 +284,10 @@ def _split_extents(local: Words, remote: Words, lengths: Words) -> tuple[Words, 
 
 
 def _bounds(lengths: Words) -> list[int]:
-    """Return the index of each slice's first extent, followed by the number of extents."""
+    """Group a batch's byte ranges into parts of bounded size (slices), and return the boundaries as indices into ``lengths``.
+
+    Slice i consists of the ranges from ``result[i]`` up to, but not including, ``result[i + 1]``.
+    """
     ends = np.cumsum(lengths.astype(np.int64))
     bounds = [0]
     while bounds[-1] < len(lengths):

@@ -94,7 +94,8 @@ class Doorbell:
         # This side's own copy of the ring positions. It never reads them back from shared memory, which the peer can overwrite.
         self._head = self._head_word[0]
         self._tail = self._tail_word[0]
-        self._last_received = float("-inf")  # When drain() last returned announcements.
+        # The time at which drain() last found entries in the ring. It polls for a short while after that before it sleeps.
+        self._last_received = float("-inf")
         self._woken = False
 
     @property
@@ -105,7 +106,8 @@ class Doorbell:
     def ring(self, push: int, first_layer: int, layers: int, first_token: int, tokens: int, kind: int) -> bool:
         """Announce to the consumer that some layers and tokens are ready, without blocking. Return False if the ring is full."""
         head = self._head
-        # A corrupt tail beyond the head wraps the difference, so the ring appears full and nothing is overwritten.
+        # If the consumer has corrupted its read position (tail) to lie beyond the write position (head), the unsigned difference
+        # is huge. The ring then appears full, and nothing is overwritten.
         if (head - self._tail_word[0]) & _UINT64_MASK >= self._capacity:
             return False
         memory_fence()

@@ -113,7 +113,10 @@ def encode_command(command: Command, first: int = MAGIC) -> bytes:
 
 
 def decode_command(head: bytes | bytearray, first: int = MAGIC) -> Command:
-    """Parse a command whose first field must equal ``first``. Raises MalformedError if it is invalid."""
+    """Parse the header of a peer's command. Raises MalformedError if it is invalid.
+
+    ``first`` is the expected value of its first field: the magic number over TCP, or the entry size in a shared-memory ring.
+    """
     magic, kind, _, source, op, number, slices, window, epoch, region, tag, count, _, nbytes = _COMMAND.unpack_from(head)
     if magic != first:
         raise MalformedError(f"invalid command magic number {magic:#x}")

@@ -108,7 +108,7 @@ class Hub:
         self.events_changed.notify_all()
 
     def join(self, member: Member) -> None:
-        """Register a handler and schedule its first step, starting the I/O thread if necessary."""
+        """Add a handler to the event loop and schedule a call to its ``work`` method. Start the I/O thread if necessary."""
         self._members.add(member)
         self.busy(member)
         if self._thread is None:

@@ -90,7 +90,8 @@ class _Stream:
             raise MalformedError(f"a read reply has an unexpected size of {answer.nbytes} bytes")
         if not answer.nbytes:
             return
-        if job.batch.complete:  # The batch was aborted, so discard the payload.
+        # This read has been aborted and its destination may have been reused, so discard the data that the peer returns.
+        if job.batch.complete:
             yield Fill.nowhere(answer.nbytes)
         else:
             local, _, lengths = job.batch.extents(job.slice)
@@ -210,9 +211,9 @@ class TcpLink(Link):
         return Status.OK
 
     def _on_abort(self, batch: Batch) -> None:
-        """Do nothing, because the receiver never reports a batch of which parts are missing.
+        """Do nothing: over TCP, it is enough to stop sending an aborted write, because the receiver reports only complete ones.
 
-        A part that is half sent is finished from a copy, so that the source memory can be reused.
+        A frame that is half sent is finished from a copy, so that the source memory can be reused.
         """
 
     def _on_complete(self, batch: Batch) -> None:
@@ -248,7 +249,7 @@ class TcpLink(Link):
                 full = stream.writer.pump()
             except OSError as error:
                 self._remove_stream(fd, error)
-                self._pump()  # Retransmit the failed stream's slices on the other streams.
+                self._pump()  # Resend the failed TCP connection's unacknowledged data on the link's other connections.
                 return
             mask = select.EPOLLIN | (select.EPOLLOUT if full else 0)
             if mask != stream.mask:

@@ -32,7 +32,7 @@ class Fill:
 
     @classmethod
     def nowhere(cls, nbytes: int) -> Fill:
-        """Return a receive that discards ``nbytes``."""
+        """Return a pending socket read that consumes the next ``nbytes`` bytes and discards them."""
         fill = cls([])
         fill.left = nbytes
         fill.divert()

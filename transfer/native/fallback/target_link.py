@@ -65,7 +65,10 @@ class ServedLink:
         return window
 
     def known(self, command: Command) -> Status | None:
-        """Return the reply status if the slice is a duplicate or its batch has failed, else None. Raises MalformedError."""
+        """Return the reply status for a part of a peer's write that need not be stored, or None if it must be stored.
+
+        It need not be if it is a duplicate or its batch has failed. Raises MalformedError if it is inconsistent with its batch.
+        """
         return self._arrivals.begin(command)
 
     def finish(self, command: Command, status: Status) -> None:

@@ -130,7 +130,10 @@ class _Stream:
         return status
 
     def _read(self, command: Command, offsets: Words, lengths: Words) -> Outgoing:
-        """Build the reply to a READ. This runs just before sending, so it sees the region's current state."""
+        """Build the reply to a peer's READ command: the requested bytes, or an error status.
+
+        This runs just before the reply is sent, so that memory which was deregistered after the command arrived is not read.
+        """
         region = self._link.hub.regions.get(command.region)
         if region is None or region.closed:
             status = Status.NOT_REGISTERED

@@ -70,7 +70,7 @@ class Windows:
         del self._open[window]
 
     def epoch(self, window: int) -> int | None:
-        """Return the window's epoch, or None if it is not open."""
+        """Return the generation number that a peer needs to write the byte ranges ``window``, or None if they are closed."""
         found = self._open.get(window)
         return None if found is None else found.epoch
 

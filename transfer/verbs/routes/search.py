@@ -130,7 +130,10 @@ class RouteSearch:
         return sources
 
     def list_reached_ports(self, source: PortGid) -> dict[str, int]:
-        """Return the MTU of each port of the peer that ``source`` is known to reach."""
+        """Return the MTU, by port name, of each of the peer's RDMA ports that the local port and GID ``source`` can reach.
+
+        Only routes that are known to work are considered.
+        """
         with self._lock:
             reached = self._table.list_reached(source)
             return {each.port: each.mtu for each in self._get_addresses() or () if each.key in reached}
@@ -150,11 +153,13 @@ class RouteSearch:
                 return replace(queue, excluded=excluded, num_failures=0, num_link_failures=0)
             if self._is_probe:
                 return queue
-            # The peer uses our failure count to rotate through its ports. Take the count from the route table, which outlives the
-            # link, so that a new link does not restart that rotation.
+            # The handshake tells the peer how many of our connection attempts have failed, and the peer uses that number to pick
+            # its next RDMA port. Include the failures of earlier links to this peer, so that it does not start over with the same
+            # port.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
-        # If every port of the peer has failed, the addresses that have worked before are allowed again.
+        # The peer is asked to avoid its RDMA addresses that we have failed to reach. If that affects all of its ports, exempt the
+        # addresses that have worked before, so that it has some to choose from.
         if {each.port for each in failed} == {each.port for each in outcomes}:
             failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
@@ -202,7 +207,7 @@ class RouteSearch:
                 self._table.request_test((source, destination), self._clock.now())
 
     def relist(self) -> None:
-        """Ask the peer for its addresses soon, because they may have changed."""
+        """Schedule a new request for the peer's list of RDMA ports and GIDs, because they may have changed."""
         self._num_changes = -1
         self.advance()
 
@@ -280,7 +285,8 @@ class RouteSearch:
         self._wanted_until = -math.inf
 
     def _rank_source(self, source: Source) -> tuple[bool, bool, float]:
-        # Prefer a GID that has connected before. If another one works, the background route tests will find it.
+        # Prefer a local GID that has connected to this peer before. Connection attempts need not explore the others, because
+        # background test writes find those that work.
         attempts = self._table.get_attempts(PortGid(str(source.port), source.gid.raw))
         if self.has_surveys:
             return not source.is_proven, not attempts.has_worked, 0.0

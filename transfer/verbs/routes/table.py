@@ -22,8 +22,8 @@ _RECHECK_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _LIKELY_SHARE = 1 / 4
 """The share of each round of route tests that goes to the likeliest routes. The rest goes to those that have waited longest."""
-# The shortest pause between connection attempts to a peer that cannot test routes. Each attempt blocks one of its handshake
-# threads and logs a warning there.
+# The shortest pause between RDMA connection attempts to a peer whose kvferry version does not support background route tests.
+# Each failing attempt blocks one of the peer's handshake threads and logs a warning there.
 _MIN_REDIAL_SECONDS = 4.0
 _MAX_REDIAL_SECONDS = 120.0
 _MAX_KNOWN_REDIAL_SECONDS = 15.0
@@ -67,7 +67,10 @@ class RouteTable:
         self._stale_before = -math.inf
 
     def record_rail(self, source: PortGid, destination: PortGid, now: float) -> None:
-        """Record that a rail has connected."""
+        """Mark the RDMA route from the local ``source`` to the peer's ``destination`` as working.
+
+        Call this when a queue pair has connected on that route.
+        """
         self._attempts[source] = Outcome(now, has_worked=True)
         self._record_success(source, destination, now)
 
@@ -93,14 +96,14 @@ class RouteTable:
             self._record_success(*route, now)
 
     def request_test(self, route: Route, now: float) -> None:
-        """Have a route tested, unless it has worked lately."""
+        """Schedule a test write on an RDMA route, unless its latest result is a success within the last _RECHECK_SECONDS."""
         outcome = self.get_outcome(*route)
         if route not in self.requested and (outcome.num_failures or now >= outcome.tested_at + _RECHECK_SECONDS):
             self.version += 1
             self.requested.add(route)
 
     def start_search(self, now: float) -> None:
-        """Start testing routes, including one more test of those that are believed to work."""
+        """Switch to testing the RDMA routes to this peer systematically, and mark even the working ones as due for a new test."""
         self.version += 1
         self.is_searching = True
         self._stale_before = now
@@ -120,7 +123,7 @@ class RouteTable:
         return self._routes.get(source, {}).get(destination, _UNTESTED)
 
     def list_reached(self, source: PortGid, among: Collection[PortGid] | None = None) -> list[PortGid]:
-        """Return the destinations that ``source`` is known to reach."""
+        """Return the peer's RDMA ports and GIDs that the local port and GID ``source`` is known to reach."""
         routes = self._routes.get(source, {})
         return [to for to, outcome in routes.items() if outcome.is_working and (among is None or to in among)]
 
@@ -155,8 +158,8 @@ class RouteTable:
             elif source.port not in local_ports or destination.port not in remote_ports:
                 is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
             else:
-                # Both ports already have a working route, so retest this one rarely. It would only give the peer more choice of
-                # ports.
+                # This route is not known to work, but its local port and its remote port each have another route that does. Test
+                # it rarely, because a success would only give the peer more ports to choose from.
                 is_due = source in sources and age >= _FORGET_SECONDS
             if is_due or (source, destination) in self.requested:
                 due.append((source, destination))
@@ -178,7 +181,7 @@ class RouteTable:
         self._routes.setdefault(source, {})[destination] = Outcome(now, has_worked=True)
 
     def _expire_failures(self, local_port: str, remote_port: str, now: float) -> None:
-        """Schedule new tests of the failed routes that use either of two ports, because one of the ports has recovered."""
+        """Make the failed RDMA routes from ``local_port`` or to ``remote_port`` due for a new test, once either has recovered."""
         for source, routes in self._routes.items():
             for destination, outcome in routes.items():
                 is_related = source.port == local_port or destination.port == remote_port
