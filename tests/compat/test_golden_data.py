@@ -27,7 +27,7 @@ def test_block_keys_equal_those_of_each_release(release, engine):
     assert golden.describe_identity(worker.layout, worker.fingerprint) == snapshots.load("keys", release)[engine]
 
 
-def test_namespace_label_is_unchanged():
+def test_hashed_label_of_a_namespace_equals_that_of_earlier_releases():
     assert namespace_label(golden.NAMESPACE) == "c27a50c5"
 
 

@@ -65,7 +65,7 @@ def test_every_compatibility_exemption_covers_a_python_name_that_has_really_chan
 
 
 @each_release
-def test_only_internal_wiring_of_earlier_releases_is_exempt_from_api_compatibility(release):
+def test_api_compatibility_exemptions_cover_only_internal_packages_and_no_public_entry_point(release):
     released = [f"{name}.{member}" for name, members in snapshots.load("python", release).items() for member in members or [""]]
     for entry in snapshots.load_dissolved()[release]:
         assert f"{entry.partition(':')[0]}.".startswith(tuple(f"kvferry.{package}." for package in WIRING)), entry
@@ -73,7 +73,7 @@ def test_only_internal_wiring_of_earlier_releases_is_exempt_from_api_compatibili
         assert any(covers(entry, name) for name in released), f"{entry} was never released"
 
 
-def test_replacements_and_alias_targets_exist(observed):
+def test_replacement_of_every_moved_or_aliased_python_name_exists(observed):
     assert_none(f"{name}: {found}" for name, found in observed["targets"].items() if isinstance(found, str))
 
 

@@ -114,19 +114,19 @@ def versions(tmp_path_factory, request):
     ],
     ids=str,
 )
-def test_releases_after_the_first_hand_off_to_and_from_the_current_one(versions, pair, kinds, tp_sizes, max_tp_size):
+def test_earlier_releases_except_the_oldest_hand_off_kv_to_and_from_the_current_one(versions, pair, kinds, tp_sizes, max_tp_size):
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
 @pytest.mark.parametrize("commit", mark_commits(released.COMMITS[-1]))
-def test_releases_after_the_first_hand_off_under_mtls(tmp_path, commit):
+def test_earlier_releases_except_the_oldest_hand_off_kv_with_the_current_one_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
         versions = Versions(tmp_path, commit, stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")
         for instance, kind in itertools.product(INSTANCES, ("staged", "client")):
             versions.hand_off_and_back((instance, "new/new"), (kind, kind))
 
 
-def test_first_release_hands_off_to_and_from_the_current_one(tmp_path):
+def test_oldest_kvferry_release_hands_off_kv_to_and_from_the_current_one(tmp_path):
     """It has neither staging nor a client, and its sidecar serves one rank."""
     with ExitStack() as stack:
         versions = Versions(tmp_path, "0a052db", stack)

@@ -156,7 +156,9 @@ async def test_blocks_joined_from_old_per_rank_shards_are_stored_again_as_whole_
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 8)])
-async def test_old_per_rank_shards_extend_a_prefix_that_is_already_in_memory(tmp_path, monkeypatch, tier, num_blocks):
+async def test_per_rank_kv_shards_of_earlier_releases_extend_a_prefix_that_is_already_in_memory(
+    tmp_path, monkeypatch, tier, num_blocks
+):
     monkeypatch.setattr(chains, "_MAX_INLINE_TOKENS", 0)
     copy_recorded(tmp_path, GQA, tier)
     async with run_engine(tmp_path, GQA) as engine:
@@ -204,7 +206,9 @@ async def test_next_lookup_tries_another_mla_rank_if_the_first_has_no_shard_in_t
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 0)])
-async def test_skip_peer_fetch_also_skips_old_shards_in_the_object_store(tmp_path, tier, num_blocks):
+async def test_lookup_that_skips_peers_reads_kv_shards_of_earlier_releases_from_disk_but_not_from_the_object_store(
+    tmp_path, tier, num_blocks
+):
     copy_recorded(tmp_path, GQA, tier)
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(skip_peer_fetch=True) == num_blocks
@@ -219,7 +223,7 @@ async def test_per_rank_blocks_are_not_served_for_keys_with_another_salt_or_inpu
         assert await engine.count_hits(keys=engine.keys[:4] + keys[4:]) == 4  # An image in the fifth block.
 
 
-async def test_old_shards_hit_only_as_far_as_the_lookup_supplies_token_ids(tmp_path):
+async def test_kv_shards_of_earlier_releases_hit_only_for_blocks_whose_token_ids_the_lookup_supplies(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(token_ids=b"") == 0
@@ -240,7 +244,9 @@ async def test_per_rank_stores_that_lack_some_kv_heads_are_ignored(tmp_path, cap
     assert "cannot be converted" in caplog.text
 
 
-async def test_search_for_old_shards_that_do_not_exist_hashes_and_looks_up_only_the_start_of_the_prompt(tmp_path, monkeypatch):
+async def test_search_for_absent_kv_shards_of_earlier_releases_hashes_and_looks_up_only_the_start_of_the_prompt(
+    tmp_path, monkeypatch
+):
     hashed = record_calls(monkeypatch, chains, "hash_prompt")
     lookups = record_calls(monkeypatch, bucket.Bucket, "has")
     async with run_engine(tmp_path, REPLICATED) as engine:

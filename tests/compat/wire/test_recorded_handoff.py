@@ -76,7 +76,7 @@ def test_current_version_has_recorded_handoff_frames(request):
 
 
 @each_record
-def test_tags_and_fields_are_kept_and_new_fields_are_optional(path):
+def test_handoff_messages_keep_the_schema_of_earlier_releases_and_add_only_optional_fields(path):
     schema = build_schema()
     for name, fields in json.loads(path.read_text())["schema"].items():
         assert fields.items() <= schema[name].items(), name
