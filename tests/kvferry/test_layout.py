@@ -54,7 +54,7 @@ def test_element_offsets_match_an_array_of_the_axis_order(layout: Layout, data: 
     assert page == sum(layout.strides[axis] * first[axis] for axis in Axis)
 
 
-def test_named_orders_have_the_expected_pool_shapes() -> None:
+def test_each_predefined_axis_order_gives_the_expected_kv_pool_shape() -> None:
     base = Layout(layers=3, tensors=2, heads=5, head_dim=7, dtype=DType.FLOAT32, block_tokens=11, blocks=13)
     assert base.order == NHD
     assert base.pool_shape == (3, 2, 13, 11, 5, 7)
@@ -192,6 +192,6 @@ def test_layout_sized_to_a_byte_budget_has_as_many_blocks_as_fit(layout: Layout,
     assert sized.pool_bytes <= pool_bytes < sized.pool_bytes + layout.block_bytes
 
 
-def test_empty_shapes_are_refused() -> None:
+def test_kv_layout_with_zero_heads_is_refused() -> None:
     with pytest.raises(ValueError, match="heads"):
         Layout(layers=1, tensors=2, heads=0, head_dim=1, dtype=DType.FLOAT32, block_tokens=16)

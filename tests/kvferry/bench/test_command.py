@@ -59,7 +59,7 @@ def test_json_output_has_rows_and_ratios() -> None:
 
 
 @pytest.mark.slow
-def test_contiguous_many_and_layers_patterns_are_measured() -> None:
+def test_transfer_benchmark_measures_each_requested_access_pattern_over_shm_and_tcp() -> None:
     rows, _ = rows_of(
         "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous,many", "--patterns=layers", "--compute-ms=0.1"
     )
@@ -88,7 +88,7 @@ def test_a_sweep_measures_each_number_of_streams_and_recommends_one_for_each_siz
 
 
 @pytest.mark.slow
-def test_a_chart_is_drawn(tmp_path: Path) -> None:
+def test_transfer_benchmark_writes_a_png_chart_with_the_plot_flag(tmp_path: Path) -> None:
     chart = tmp_path / "rates.png"
     done = run("--sizes=4KiB", "--total=256KiB", "--rounds=1", "--paths=shm", f"--plot={chart}")
     assert chart.read_bytes().startswith(b"\x89PNG")

@@ -35,11 +35,13 @@ AFAR = port("afar", "192.168.0.1/24")
         ([ONE, TWO], ("two", "two"), [("two", "10.0.0.2")] * 2),
     ],
 )
-def test_ports_are_chosen_for_both_ends(ports: list[Port], names: tuple[str, ...], chosen: list[tuple[str, str]]) -> None:
+def test_benchmark_chooses_an_rdma_port_and_address_for_each_end_of_the_transfer(
+    ports: list[Port], names: tuple[str, ...], chosen: list[tuple[str, str]]
+) -> None:
     assert [(end.port.device, end.host) for end in choose_ports(ports, names)] == chosen
 
 
 @pytest.mark.parametrize("names", [("one",), ("one", "three"), ("one", "lo")])
-def test_impossible_choice_of_ports_is_refused(names: tuple[str, ...]) -> None:
+def test_benchmark_refuses_device_names_that_do_not_form_a_usable_pair_of_rdma_ports(names: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
         choose_ports([LOOPBACK, ONE], names)

@@ -54,6 +54,6 @@ def test_transfer_benchmark_warns_about_an_option_that_has_no_effect(flags, caps
         ("vllm --vary=100%", "less than 1"),
     ],
 )
-def test_invalid_arguments_are_refused(arguments, message, capsys):
+def test_invalid_benchmark_arguments_exit_with_status_2_and_name_the_problem(arguments, message, capsys):
     assert main(["bench", *arguments.split()]) == 2
     assert message in capsys.readouterr().err

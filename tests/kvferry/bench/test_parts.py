@@ -195,7 +195,7 @@ def test_benchmark_processes_are_suspended_while_another_contender_runs(regions:
     assert not any(FilePath(f"/proc/{pid}").exists() for pid in pids)
 
 
-def test_death_of_a_child_is_reported(regions: Regions, tmp_path: FilePath) -> None:
+def test_crash_of_a_benchmark_subprocess_is_reported_with_its_signal(regions: Regions, tmp_path: FilePath) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     try:
         os.kill(pair._initiator.pid, signal.SIGSEGV)
@@ -205,7 +205,9 @@ def test_death_of_a_child_is_reported(regions: Regions, tmp_path: FilePath) -> N
         pair.close()
 
 
-def test_a_hung_child_is_killed(regions: Regions, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_subprocess_that_does_not_reply_is_reported_and_killed(
+    regions: Regions, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     pid = pair._target.pid
     monkeypatch.setattr(processes, "_REPLY_TIMEOUT_SECONDS", 0.3)

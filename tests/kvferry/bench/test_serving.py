@@ -114,7 +114,7 @@ def test_confidence_interval_needs_six_prompts():
     assert estimate_median(reversed(range(10))).interval == (1, 8)
 
 
-def test_setups_are_compared_prompt_by_prompt(capsys):
+def test_latencies_of_vllm_deployments_are_compared_on_the_same_prompts(capsys):
     def measure(added):
         return [Round(*[1] * 7, ttfts=(base + added,), tpots=(base,)) for base in (1, 100, 10)]
 

@@ -115,7 +115,7 @@ def test_summaries_have_ttft_hit_ratio_and_output_differences():
     assert other.ttft_ratio.interval[0] < other.ttft_ratio.value == 1 < other.ttft_ratio.interval[1]
 
 
-def test_the_report_names_different_outputs_and_failed_stores(capsys):
+def test_benchmark_report_flags_kv_stores_that_changed_the_model_output_or_failed_to_run(capsys):
     results = TWO_SESSIONS, MEMORY, SUMMARIES, {"none": "no store", "mooncake": "a store"}, {"mooncake": "master ended"}
     report.show(*results)
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]

@@ -111,7 +111,7 @@ def test_bad_line_is_reported_with_file_line_and_cause(name, replay):
 
 
 @pytest.mark.parametrize("name", BAD_FILES)
-def test_bad_file_is_reported_with_its_cause(name, replay):
+def test_error_for_an_invalid_trace_file_names_the_file_and_the_cause(name, replay):
     data, cause = BAD_FILES[name]
     error = replay(data, status=2)
     assert "requests.jsonl" in error

@@ -21,7 +21,7 @@ A = Namespace("a")
 B = Namespace("b")
 
 
-def test_each_candidate_miss_cause_changes_one_of_namespace_model_and_layout() -> None:
+def test_miss_diagnosis_tries_key_variants_that_differ_in_only_the_namespace_the_model_or_the_layout() -> None:
     newer = replace(OURS, fingerprint=replace(OURS.fingerprint, revision="r2"))
     larger = replace(OURS, layout=replace(OURS.layout, block_tokens=32))
     found = guesses(A, OURS, {A, B}, [OURS, newer, larger, newer])
@@ -34,7 +34,7 @@ def test_each_candidate_miss_cause_changes_one_of_namespace_model_and_layout() -
     assert "r2" in found[1].detail
 
 
-def test_never_stored_blocks_get_a_new_miss_cause_only_where_a_variant_was_found() -> None:
+def test_never_stored_miss_becomes_a_layout_miss_only_for_tokens_found_under_another_block_size() -> None:
     parts = (
         LookupPart(0, 2),
         LookupPart(2, 1, MissReason.EVICTED, "", 3.0),

@@ -39,7 +39,7 @@ def test_verify_includes_every_engine_rank_in_at_least_one_prefill_decode_pair(n
         ("shm", 20e9, 0.9, 0, "slow"),
     ],
 )
-def test_speed_is_judged_against_the_port_rate(path, rate, added, port_rate, outcome):
+def test_verify_judges_handoff_speed_by_its_transport_and_the_line_rate_of_the_nic_port(path, rate, added, port_rate, outcome):
     large = pb.AuditPromptResponse(path=path, bytes=1 << 28, transfer_seconds=(1 << 28) / rate, added_seconds=added, seconds=1)
     small = pb.AuditPromptResponse(path=path, bytes=1 << 10, transfer_seconds=0.001, added_seconds=0.001, seconds=0.1)
     assert judge_speed("route", [small, large], port_rate).outcome == outcome
@@ -151,7 +151,9 @@ async def test_verify_skips_a_peer_that_computes_different_block_keys(monkeypatc
 @pytest.mark.parametrize(
     ("check", "num_misses", "outcome"), [("disk", 0, "right"), ("object", 2, "right"), ("object", 3, "not tested")]
 )
-async def test_prompt_that_objects_hold_only_in_part(monkeypatch, check, num_misses, outcome):
+async def test_verify_retries_a_prompt_that_misses_the_object_tier_and_reports_not_tested_after_three_misses(
+    monkeypatch, check, num_misses, outcome
+):
     """A short prompt fills no object of an earlier release, and a long one's window can be uploaded too late."""
     has_loaded = [False] * num_misses + [True]
 

@@ -71,14 +71,14 @@ def test_toml_file_supplies_required_options_even_if_a_section_is_named_like_an_
         pytest.param("a = " + "[" * 5000, "nested too deeply", id="deep"),
     ],
 )
-def test_errors_name_the_cause(load, text, message):
+def test_error_for_an_invalid_option_file_names_the_mistake_without_echoing_secrets(load, text, message):
     with pytest.raises(ConfigError, match=message) as caught:
         load("router", text)
     assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize(("path", "message"), [("/no/such.toml", "No such file"), ("/dev/zero", "4 MiB"), ("/", "directory")])
-def test_unreadable_file_is_refused(path, message, capsys):
+def test_option_file_that_is_missing_too_large_or_a_directory_is_refused(path, message, capsys):
     assert cli.main(["router", "--config", path]) == 2
     assert message in capsys.readouterr().err
 

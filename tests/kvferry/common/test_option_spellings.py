@@ -129,7 +129,7 @@ def test_blank_variables_are_unset(command, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_vllm_router_tolerates_the_daemons_directory_variable():
+def test_router_with_explicit_vllm_urls_accepts_a_kvferry_directory_variable_meant_for_sidecars():
     assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
 
 

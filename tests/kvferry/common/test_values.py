@@ -34,12 +34,12 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("kind", "text"), [(kind, text) for kind in ACCEPTED for text in ACCEPTED[kind]])
-def test_valid_values_are_parsed(kind, text):
+def test_option_value_parsers_convert_valid_text_to_the_expected_values(kind, text):
     assert getattr(values, f"parse_{kind}")(text) == ACCEPTED[kind][text]
 
 
 @pytest.mark.parametrize(("kind", "text"), [(kind, text) for kind in REFUSED for text in REFUSED[kind]])
-def test_invalid_values_are_refused(kind, text):
+def test_option_value_parsers_refuse_malformed_or_too_large_input(kind, text):
     with pytest.raises(ValueError, match=r"^expected|too large"):
         getattr(values, f"parse_{kind}")(text)
 

@@ -55,7 +55,7 @@ def test_gpu_defaults_do_not_override_explicit_options_that_equal_the_cpu_defaul
     assert (gpus, flags["--dtype"], flags["--kv-cache-memory-bytes"]) == ("4,5,6,7", "float32", str(1 << 30))
 
 
-def test_too_few_gpus_are_shared_or_refused():
+def test_servers_share_gpus_if_the_host_has_too_few_but_a_tp_size_above_the_gpu_count_is_refused():
     servers = bench(VllmSetup.NIXL, GPUS[:2], "--prefill=2")
     assert [(gpus, flags.get("--gpu-memory-utilization")) for gpus, flags in servers] == [
         ("4", "0.40"),
@@ -66,7 +66,7 @@ def test_too_few_gpus_are_shared_or_refused():
         bench(VllmSetup.KVFERRY, GPUS[:2], "--decode-tp-size=4")
 
 
-def test_sglang_servers_get_gpus(tmp_path):
+def test_up_assigns_each_sglang_server_its_own_gpus_by_tp_size(tmp_path):
     (tmp_path / "config.json").write_text('{"num_attention_heads": 2, "hidden_size": 8, "num_hidden_layers": 1}')
     config = parse(UpCommandConfig, ["--engine=sglang", "--prefill-tp-size=2"], {}, prog="test")
     servers = list_servers(place_on_gpus(sglang_cluster.build_sglang_processes(config, tmp_path, tmp_path, 9000), config, GPUS))

@@ -37,7 +37,7 @@ def test_unusable_certificate_is_refused_at_start(pki, name, reason):
 @pytest.mark.parametrize(
     "corrupt", [lambda pem: b"", lambda pem: pem[:100], lambda pem: pem[:40] + pem[80:], lambda pem: pem * 9999]
 )
-def test_corrupt_file_is_refused(pki, file, corrupt):
+def test_corrupt_pem_file_is_refused_with_its_file_name(pki, file, corrupt):
     path = pki / "admin" / file
     path.write_bytes(corrupt(path.read_bytes()))
     with pytest.raises(ConfigError, match=file):

@@ -57,7 +57,7 @@ async def test_shared_port_routes_a_secured_connection_to_its_pool(target):
         await asyncio.wait([accepting])
 
 
-def test_stock_tls_socket_can_authenticate(target, pki):
+def test_client_using_pythons_standard_tls_socket_can_authenticate_a_data_connection(target, pki):
     with Writer(target, Path.TCP) as writer:
         writer.sock.sendall(encode(StartTls("target")))
         with pki.create_context("sidecar").wrap_socket(writer.sock.dup()) as tls:

@@ -44,7 +44,9 @@ def accepts(authenticator, key):
 
 
 @pytest.mark.parametrize("num_keys", [2, 1000])
-async def test_an_invalid_key_file_is_parsed_once(tmp_path, monkeypatch, num_keys):
+async def test_invalid_api_key_file_is_not_parsed_again_until_it_changes_and_the_old_keys_keep_working(
+    tmp_path, monkeypatch, num_keys
+):
     (path := tmp_path / "keys").write_text(format_keys(num_keys))
     authenticator = auth.Authenticator(RouterConfig(api_keys_file=path), metrics := Metrics())
     calls = record_calls(monkeypatch, auth, "parse_toml")

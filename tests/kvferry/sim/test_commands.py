@@ -100,7 +100,7 @@ def test_sim_commands_print_tables_and_draw_charts(flags, printed, drawn, tmp_pa
         ("--prefill-rate=1e9", "too high"),
     ],
 )
-def test_invalid_options_are_refused(flags, message, sim):
+def test_simulator_refuses_invalid_flags_with_an_explanation(flags, message, sim):
     assert message in sim(flags, 2)
 
 
@@ -116,7 +116,7 @@ def test_search_for_the_smallest_fleet_matches_an_exhaustive_search(passes, gues
 @pytest.mark.parametrize(
     ("flags", "note"), [("", " Estimated, not measured: --step-time, --kv-tokens."), ("--step-time=14ms --kv-tokens=90000", "")]
 )
-def test_report_names_the_presets_and_only_the_missing_measurements(steady, flags, note, capsys):
+def test_simulation_report_names_the_model_and_gpu_and_lists_the_inputs_that_were_only_estimated(steady, flags, note, capsys):
     main(f"sim {steady} --requests=5 --prefill=4 --decode=1 {flags}".split())
     assert f"llama-3-70b on 4 x h100.{note}\n" in capsys.readouterr().out
 

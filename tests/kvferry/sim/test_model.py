@@ -170,7 +170,7 @@ def test_handoff_overlaps_with_prefill(dispatch, tail):
 
 
 @pytest.mark.parametrize(("has_cache", "num_sent"), [(True, 30), (False, 230)])
-def test_handoff_skips_what_decode_caches(has_cache, num_sent):
+def test_simulated_handoff_omits_the_tokens_that_the_decode_instance_has_cached(has_cache, num_sent):
     cluster = Cluster(Environment(), replace(SPEC, has_decode_cache=has_cache))
     request = replace(PROMPT, num_prompt_tokens=230)
     cluster.env.run(cluster.decode("decode-0", PROMPT, None).finished)

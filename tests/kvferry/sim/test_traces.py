@@ -65,6 +65,6 @@ def test_trace_reading_stops_at_the_request_limit(read):
         (JSONL.replace("output_length", "other"), "line 1.*output_length is missing"),
     ],
 )
-def test_errors_name_the_line_and_the_cause(text, message, read):
+def test_error_for_a_malformed_trace_names_the_line_and_the_cause(text, message, read):
     with pytest.raises(InvalidRequestError, match=message):
         read(text)
