@@ -160,14 +160,14 @@ def test_memory_is_released_if_it_cannot_be_reserved(monkeypatch: pytest.MonkeyP
     assert set(taken) <= set(closed)
 
 
-def test_closing_with_views_held_elsewhere_is_no_error() -> None:
+def test_array_view_of_an_arena_stays_writable_after_the_arena_is_closed() -> None:
     arena = create_arena(MIB, None)
     view = arena.array[:10]
     arena.close()
     view[0] = 1
 
 
-def test_a_file_arena_has_no_name(tmp_path: Path) -> None:
+def test_file_backed_arena_leaves_no_entry_in_its_directory(tmp_path: Path) -> None:
     arena = create_arena(MIB, tmp_path)
     assert arena.kind is ArenaKind.FILE
     assert list(tmp_path.iterdir()) == []
@@ -175,7 +175,7 @@ def test_a_file_arena_has_no_name(tmp_path: Path) -> None:
     arena.close()
 
 
-def test_a_mount_without_unnamed_files_still_leaves_no_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_leaves_no_file_behind_on_a_file_system_without_o_tmpfile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real_open = os.open
 
     def no_tmpfile(path: Path, flags: int, mode: int = 0o777) -> int:
@@ -247,7 +247,7 @@ def test_failed_or_refused_attach_is_a_typed_error(tmp_path: Path) -> None:
     thread.join()
 
 
-def test_unexpected_arena_is_refused_and_its_descriptor_closed(tmp_path: Path) -> None:
+def test_attaching_an_arena_with_the_wrong_size_or_attachment_number_fails_and_leaks_no_descriptor(tmp_path: Path) -> None:
     ours = create_arena(MIB, None)
     before = len(list(Path("/proc/self/fd").iterdir()))
     thread = serve_once(tmp_path / "memory.sock", ours)

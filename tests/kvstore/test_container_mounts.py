@@ -22,7 +22,9 @@ UNSIZED_HUGETLBFS = SimpleNamespace(f_bsize=2 << 20, f_frsize=2 << 20, f_blocks=
     ("owner", "mode", "expected"),
     [(0, 0o777, "sidecar"), (0, 0o2777, "sidecar"), (0, 0o1777, "sidecar"), (0, 0o700, ""), (0, 0o755, ""), (10001, 0o777, "")],
 )
-def test_socket_directory_gets_a_subdirectory_only_if_it_is_a_volume_root(tmp_path, owner, mode, expected):
+def test_sockets_go_in_a_subdirectory_only_if_the_socket_directory_is_root_owned_and_world_writable(
+    tmp_path, owner, mode, expected
+):
     os.chown(tmp_path, owner, 0)
     tmp_path.chmod(mode)
     assert resolve_socket_dir(tmp_path) == tmp_path / expected

@@ -123,7 +123,7 @@ async def test_node_change_is_announced_to_the_directory_at_once(monkeypatch: py
     task.cancel()
 
 
-async def test_an_announcer_stops_even_when_a_change_comes_at_the_same_moment() -> None:
+async def test_directory_announcer_can_be_cancelled_just_as_a_node_change_wakes_it() -> None:
     directory = FlakyDirectory()
     announcer = Announcer(directory, lambda: NODE)
     task = asyncio.create_task(announcer.run())
@@ -136,7 +136,9 @@ async def test_an_announcer_stops_even_when_a_change_comes_at_the_same_moment() 
     assert done
 
 
-async def test_memory_is_shared_only_with_the_same_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sidecar_shares_its_memory_arena_only_with_processes_of_the_same_unix_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     arena = create_arena(4096, None)
     path = tmp_path / "memory.sock"
     server = MemorySocket(path, arena)
@@ -162,7 +164,7 @@ async def test_memory_is_shared_only_with_the_same_user(tmp_path: Path, monkeypa
     arena.close()
 
 
-async def test_request_for_memory_waits_while_descriptors_are_exhausted(
+async def test_request_to_map_the_arena_is_answered_after_the_sidecar_briefly_runs_out_of_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(sockets, "_PAUSE_SECONDS", 0.0)

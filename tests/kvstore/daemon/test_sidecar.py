@@ -155,7 +155,7 @@ async def test_engine_with_the_listen_setting_serves_handoffs_on_its_own_address
         await hand_off(prefill, await cluster.engine("d", 1))
 
 
-async def test_engine_and_pools_are_announced(tmp_path):
+async def test_sidecar_status_describes_its_attached_engine_and_each_ranks_store_pool(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         node = await cluster.sidecar(
             "p", role=Role.PREFILL, engine_url="8100", store_bytes=POOL_BYTES, disk_dir=tmp_path / "disk-{rank}"

@@ -148,7 +148,7 @@ async def test_invalid_or_unreachable_redis_is_a_typed_error_without_the_passwor
     await directory.close()
 
 
-def test_node_round_trips_through_json() -> None:
+def test_directory_entry_of_a_node_round_trips_through_json() -> None:
     for each in (node("a"), node("b", worker=None), node("c", worker=replace(WORKER, role=Role.DECODE))):
         assert node_from_json(node_to_json(each)) == each
         assert node_from_json(node_to_json(replace(each, draining=True))) == replace(each, draining=True)

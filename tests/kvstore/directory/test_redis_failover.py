@@ -73,7 +73,7 @@ async def test_call_that_a_demoted_redis_primary_refuses_succeeds_on_the_new_pri
     await service.assert_recovered()
 
 
-async def test_calls_fail_only_until_the_address_follows_the_failover(service: Service) -> None:
+async def test_directory_calls_recover_once_the_redis_service_address_points_to_the_new_primary(service: Service) -> None:
     service.old.ask("REPLICAOF", "127.0.0.1", service.new.port)
     with pytest.raises(PeerUnavailableError, match="read only replica"):
         await service.sidecar.announce(NODE, 600)

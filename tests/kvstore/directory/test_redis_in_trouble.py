@@ -181,7 +181,9 @@ async def test_directory_recovers_after_cluster_nodes_lose_their_data(
     await until(cluster.knows)
 
 
-async def test_a_replica_takes_over(clusters: Callable[[type[Rig]], Awaitable[Cluster]]) -> None:
+async def test_directory_recovers_when_sentinel_replaces_a_killed_redis_primary(
+    clusters: Callable[[type[Rig]], Awaitable[Cluster]],
+) -> None:
     cluster = await clusters(SentinelRig)
     cluster.rig.data[0].kill()
     await until(lambda: answers(cluster), 60.0)  # a Sentinel that stood still itself does nothing for 30 s

@@ -77,7 +77,7 @@ def test_blocks_and_records_survive_reopening_the_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", ["a flipped bit", "a lost end", "other content"])
-def test_corrupt_content_is_dropped(tmp_path: Path, harm: str) -> None:
+def test_corrupt_disk_block_ends_the_read_and_is_removed_from_the_index(tmp_path: Path, harm: str) -> None:
     written = stored(tmp_path, range(SLOTS))
     path = tmp_path / "blocks"
     slot_bytes = len(written) // SLOTS
@@ -252,7 +252,7 @@ def test_copy_between_pool_and_disk_buffer_returns_the_checksum_of_each_block(or
             hashing.copy_and_hash(pool, [layout.blocks], to_pool=to_pool)
 
 
-def test_large_layers_of_different_sizes_are_gathered_in_model_order() -> None:
+def test_disk_buffer_holds_large_unequal_layers_in_model_order_even_if_the_pool_orders_them_differently() -> None:
     layout = Layout(3, 1, 1, 3072, DType.UINT8, 1, 2, FUSED, layer_dims=(1024, 3072, 1024), layer_order=(0, 2, 1))
     pool = np.arange(10, dtype=np.uint8).repeat(1024)
     buffer = SlotBuffer(layout, 5 * 1024, 2)

@@ -83,7 +83,7 @@ def test_blocks_without_a_tenant_count_toward_the_quota_of_their_parents_tenant(
     assert there(index, "a", "ab", "abc") == {"a", "ab"}
 
 
-def test_blocks_without_a_namespace_may_have_a_quota_too() -> None:
+def test_disk_quota_can_limit_the_blocks_that_belong_to_no_tenant() -> None:
     index = DiskIndex(6, quotas={NO_TENANT: 1})
     place(index, "a", "p", tenant=A)
     place(index, "x", "y")
@@ -265,7 +265,7 @@ def test_records_of_an_earlier_release_without_a_tenant_are_read_as_unowned() ->
     assert list(read_records(packed)) == [Record(0, key("ab"), key("a"), 7, 3, NO_TENANT)]
 
 
-def test_write_back_delays_the_newest_blocks_until_more_are_stored() -> None:
+def test_write_back_policy_does_not_write_the_newest_blocks_to_disk_until_more_blocks_are_stored() -> None:
     backlog = Backlog(spared=2)
     backlog.follow(Changes(1, (block("a"),)), lambda _: False)
     assert backlog.next(5) == ()

@@ -151,7 +151,7 @@ def count_hits_behind_an_engine(trace, eviction, num_blocks, num_engine_blocks):
     return hits
 
 
-def test_eviction_policy_learns_even_if_the_engines_cache_absorbs_quick_turns():
+def test_adaptive_eviction_keeps_a_high_hit_ratio_when_the_engines_own_cache_serves_quick_follow_up_turns():
     """Each turn has a follow-up that the engine serves but for its new block, before the pause that only the store bridges."""
     turns = generate_sessions(1, 0, 400, lasting=20, once=60)
     names = [request.keys[0].split(b"/")[0].decode() for request in turns]
@@ -177,7 +177,7 @@ def test_prefix_is_evicted_after_its_sliding_window_and_recurrent_state_blocks(n
     assert [key in pool.stored() for key in keys + tail] == [True] * (8 - num_needed) + [False] * num_needed
 
 
-def test_keys_that_form_a_cycle_are_still_evicted():
+def test_blocks_that_name_each_other_as_parent_can_still_be_evicted():
     pool = BlockPool(2, policy_of(Eviction.ADAPTIVE, 2, 0))
     (first, second) = make_keys("cycle", 2)
     serve(pool, (first,), 0.0, after=second)

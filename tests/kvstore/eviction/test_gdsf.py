@@ -75,7 +75,7 @@ def test_prompts_that_never_return_leave_no_state_behind() -> None:
     assert len(policy._heap) < 200
 
 
-def test_a_long_prompt_outlives_a_short_one_that_came_later_but_not_forever() -> None:
+def test_gdsf_evicts_newer_short_prompts_before_a_long_one_but_eventually_evicts_the_long_one_too() -> None:
     pool = BlockPool(SIZE, Gdsf(30_000))
 
     def serve(prompt: str) -> int:

@@ -52,7 +52,7 @@ async def test_three_refusals_by_the_object_store_are_retried(server, method, ar
     assert bucket.works(*BucketOperation)
 
 
-async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_longer(server):
+async def test_concurrent_object_store_failures_cause_one_short_backoff_and_a_later_failure_doubles_it(server):
     clock = ManualClock()
     bucket = Bucket("s3://bucket", clock)
     server.num_refusals = 1000

@@ -35,7 +35,7 @@ def test_change_log_has_every_change_newer_than_the_last_one_it_dropped(capacity
     assert bool(log.horizon) == (log.start > 1)
 
 
-def test_later_remove_all_cannot_spare_a_value_that_an_earlier_one_removed():
+def test_value_deleted_by_a_remove_all_stays_deleted_even_if_a_later_remove_all_exempts_it():
     issued = [
         Floor(MARKED, 10, KEPT.pack(HEADS[0], 0)),
         Floor(MARKED, 20, KEPT.pack(HEADS[0], 0) + KEPT.pack(HEADS[1], 0) + KEPT.pack(HEADS[2], 0)),
@@ -57,7 +57,7 @@ def test_saved_erase_state_is_decoded_correctly_with_a_flipped_bit_in_any_byte()
         assert files.SavedState.decode(data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]) == state
 
 
-def test_damaged_records_are_skipped():
+def test_decoding_the_change_log_skips_corrupt_and_truncated_records():
     first, second, third = (files.encode_record(head, 9 - number, number) for number, head in enumerate(HEADS))
     rows, flags, indices = files.decode_records(first + b"x" + second[1:] + bytes(32) + third + first[:20])
     assert list_heads(rows) == [HEADS[2], HEADS[0]]
@@ -74,6 +74,6 @@ def test_damaged_records_are_skipped():
         ({"scope": {}, "stamp": 1 << 63}, "too far in the future"),
     ],
 )
-def test_malformed_erase_is_refused(fields, error):
+def test_erase_request_with_an_invalid_scope_or_timestamp_is_refused(fields, error):
     with pytest.raises(ValueError, match=error):
         api.ERASE.request.read(daemon_pb2.EraseScopeRequest(**fields))

@@ -68,7 +68,7 @@ def test_recently_stored_blocks_are_not_idle() -> None:
     assert idle.evict_idle(pool, 1, (), LATER + 1.0)
 
 
-def test_ancestors_of_a_kept_block_are_kept() -> None:
+def test_filtered_eviction_keeps_the_ancestors_of_a_block_that_the_filter_excludes() -> None:
     pool = BlockPool(12)
     store(pool, "abcd")
     store(pool, "abq")
@@ -78,7 +78,7 @@ def test_ancestors_of_a_kept_block_are_kept() -> None:
     assert stored(pool) == {"a", "ab", "abq"}
 
 
-def test_a_replica_takes_at_most_a_quarter_of_the_idle_blocks() -> None:
+def test_making_room_for_a_replicated_prefix_evicts_at_most_a_quarter_of_the_idle_blocks() -> None:
     pool = BlockPool(12)
     store(pool, "abcdefghijk")
     assert not idle.evict_idle(pool, 3, (), LATER)

@@ -13,7 +13,7 @@ from kvferry.stored import LookupPart, MissReason
 KEYS = tuple(BlockKey(bytes([number])) for number in range(8))
 
 
-def test_missed_ranges_carry_the_last_known_reason_of_each_block() -> None:
+def test_lookup_explanation_groups_missed_blocks_by_their_latest_recorded_miss_reason() -> None:
     misses = Misses()
     misses.follow(Changes(3, (Stored(KEYS[2], None), Removed(KEYS[1]), Removed(KEYS[2]))), now=10.0)
     misses.note(KEYS[3:5], MissReason.PEER_UNREACHABLE, 12.0, "n7: it does not answer")
@@ -27,7 +27,7 @@ def test_missed_ranges_carry_the_last_known_reason_of_each_block() -> None:
     )
 
 
-def test_blocks_after_a_gap_are_missed_for_the_reason_of_the_gap() -> None:
+def test_cached_block_after_a_missing_one_gets_the_miss_reason_of_the_missing_block() -> None:
     misses = Misses()
     misses.follow(Changes(1, (Removed(KEYS[1]),)), now=0.0)
     parts = misses.explain(KEYS[:4], (True, False, True, False), now=1.0)

@@ -112,7 +112,7 @@ def test_child_is_evicted_before_its_parent_even_if_it_was_computed_from_a_dupli
     assert pool.acquire(A, chain("pq", 2), 1, None, 0).cached_blocks == 1
 
 
-def test_duplicates_that_replace_evicted_blocks_are_reported_parents_first() -> None:
+def test_change_journal_lists_parents_first_when_a_requests_duplicate_blocks_replace_evicted_ones() -> None:
     """Whoever follows the pool knows nothing of a block whose parent it has not heard of."""
     pool = BlockPool(6)
     keys = chain("pqr", 3)
@@ -128,7 +128,7 @@ def test_duplicates_that_replace_evicted_blocks_are_reported_parents_first() -> 
     pool.check_invariants()
 
 
-def test_a_parent_that_is_stored_anew_outlives_a_child_that_was_used_more_often() -> None:
+def test_child_block_is_evicted_before_its_recomputed_parent_even_if_the_child_was_used_more_often() -> None:
     pool = BlockPool(6)
     a = pool.acquire(A, [], 1, None, 0).blocks
     b = pool.acquire(B, [], 2, None, 0).blocks
@@ -203,7 +203,7 @@ def test_invalid_pool_calls_raise_a_protocol_error_and_change_nothing(what, mess
     pool.check_invariants()
 
 
-def test_freed_adjacent_blocks_merge_and_an_extension_continues_its_run() -> None:
+def test_allocator_merges_adjacent_free_blocks_and_extends_an_allocation_contiguously_where_possible() -> None:
     pool = BlockPool(100)
     owners = [OwnerId(str(number)) for number in range(10)]
     for owner in owners:
@@ -243,7 +243,7 @@ def test_soft_pinned_blocks_are_not_evicted_while_unpinned_ones_suffice() -> Non
     assert pool.counts().cached == 1000, "the one block beside them was given up too"
 
 
-def test_quarantine_holds_blocks_until_it_is_lifted() -> None:
+def test_quarantined_blocks_neither_expire_nor_become_free_until_the_quarantine_is_released() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 2, 5.0, 0)
     pool.quarantine(A)
@@ -308,7 +308,7 @@ def test_snapshot_of_stored_prompts_is_delivered_in_complete_batches() -> None:
     assert told == {BlockKey(chat.encode()) for chat in chats}
 
 
-def test_long_prompts_are_listed_a_few_at_a_time() -> None:
+def test_listing_of_long_stored_prompts_is_split_into_several_batches() -> None:
     pool = BlockPool(6300)
     shared = [BlockKey(number.to_bytes(16)) for number in range(6250)]
     for number in range(10):
@@ -404,7 +404,7 @@ def test_evicting_a_key_evicts_its_descendants_except_held_ones() -> None:
     pool.check_invariants()
 
 
-def test_slow_journal_reader_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_that_falls_behind_the_pools_change_journal_gets_a_full_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 64)
     pool = BlockPool(1)
     position = pool.changes(-1).position
@@ -746,7 +746,7 @@ PoolMachine.TestCase.settings = settings(max_examples=150, stateful_step_count=4
 TestPool = PoolMachine.TestCase
 
 
-def test_cyclic_keys_cause_no_hang() -> None:
+def test_pool_does_not_hang_on_blocks_that_name_each_other_as_parent() -> None:
     """No chain of hashes has such, but an engine may say anything."""
     pool = BlockPool(4)
     one = OwnerId("one")

@@ -69,7 +69,7 @@ def test_running_requests_may_exceed_the_quota_until_they_end() -> None:
     assert stored(pool, A) == {"p", "pq"}, "what continues a block goes before it"
 
 
-def test_unowned_blocks_count_toward_the_quota_of_their_reader() -> None:
+def test_blocks_stored_without_a_tenant_count_toward_the_quota_of_the_tenant_that_reads_them() -> None:
     """Handed over by another node, and read for its tenant."""
     pool = BlockPool(8, quotas={A: 2})
     prefill(pool, A, "pqrs", asks=NO_NAMESPACE)

@@ -172,7 +172,9 @@ async def test_a_worker_killed_between_two_layers_leaves_nothing_held_anywhere(
             await _hands_off(source, target, prefill, decode, "next")
 
 
-async def test_attachments_that_come_and_go_leave_no_ring_and_no_thread(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_repeatedly_attaching_and_detaching_workers_leaks_no_doorbell_rings_or_threads(
+    daemons: tuple[LocalDaemon, LocalDaemon],
+) -> None:
     source, _ = daemons
 
     async def attach_once() -> None:

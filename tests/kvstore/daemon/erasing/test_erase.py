@@ -90,7 +90,9 @@ def test_tenant_is_erased_from_three_sidecars_even_if_one_is_stopped(redis, eras
     markers.check_erase_of_a_tenant(sidecars, lambda tenant: erase(sidecars[:2], f"--tenant={tenant}"), count)
 
 
-def test_isolated_sidecar_learns_an_erase_from_the_bucket_and_accepts_later_data(erase, start, count):
+def test_sidecar_that_was_offline_during_a_tenant_erase_applies_it_from_the_object_store_and_keeps_later_writes(
+    erase, start, count
+):
     salted = derive_namespace("returning", "salt")
     away = start("away")
     put_in_all_tiers(away, count, salted)
@@ -193,7 +195,14 @@ def test_erase_fails_and_reports_a_failed_drive_and_a_bucket_that_cannot_be_list
 
 
 @pytest.mark.parametrize("block_bytes", [4096, 8192], ids=["same format", "earlier format"])
-def test_remove_all_removes_the_bytes_of_its_values(start, count, open_mooncake, tmp_path, monkeypatch, block_bytes):  # noqa: F811
+def test_mooncake_remove_all_wipes_the_stored_bytes_of_its_own_tenant_only(
+    start,
+    count,
+    open_mooncake,  # noqa: F811
+    tmp_path,
+    monkeypatch,
+    block_bytes,
+):
     monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._UNHURRIED_START_SECONDS", 0.0)
     values = {name: markers.make_marker(name).ljust(4096) * 9 for name in ("removed", "kept")}
     spec = make_value_spec(4096)

@@ -142,7 +142,7 @@ async def test_engine_whose_blocks_do_not_fit_in_the_pool_is_refused(tmp_path: P
         await daemon.close()
 
 
-async def test_engine_that_manages_its_blocks_inherits_no_cached_ones(tmp_path: Path) -> None:
+async def test_cached_blocks_are_discarded_when_an_engine_that_allocates_its_own_blocks_attaches(tmp_path: Path) -> None:
     keys = (BlockKey(b"k" * 16),)
     owner = OwnerId("o")
     async with directory_server(tmp_path / "directory.sock"):

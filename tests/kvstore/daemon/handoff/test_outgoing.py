@@ -330,7 +330,7 @@ async def test_a_hand_off_that_fails_to_open_is_recorded_and_holds_nothing(
     assert world.store.counts().free == LAYOUT.blocks
 
 
-async def test_invalid_pushes_are_refused(world: World) -> None:
+async def test_outgoing_handoff_is_refused_if_it_has_no_blocks_or_duplicates_another(world: World) -> None:
     with pytest.raises(ProtocolError, match="holds 0 blocks"):
         await world.carry(None, owner=OwnerId("nobody"))
     push = world.carry()
@@ -390,7 +390,7 @@ async def test_invalid_page_announcement_fails_its_push_but_not_the_next_one(wor
     assert world.broken == []
 
 
-async def test_broken_doorbell_is_reported_once_and_opens_no_more_pushes(world: World) -> None:
+async def test_corrupt_doorbell_ring_is_reported_once_and_later_handoffs_are_refused(world: World) -> None:
     assert world.bells.descriptors is not None
     os.pwrite(world.bells.descriptors[0], b"\xff" * 8, 64)
     os.eventfd_write(world.bells.descriptors[1], 1)

@@ -97,7 +97,7 @@ async def test_tcp_streams_move_off_an_avoided_rail_and_return_when_it_is_allowe
             await eventually(lambda sources=sources: list_sources() == sources, name, 30)
 
 
-async def test_one_peer_probes_at_a_time_and_an_abandoned_grant_expires(tmp_path, monkeypatch):
+async def test_sidecar_accepts_one_link_probe_at_a_time_and_an_abandoned_probe_expires(tmp_path, monkeypatch):
     async with cluster_in(tmp_path) as cluster:
         control = (await cluster.sidecar("a")).control
         monkeypatch.setattr(prober, "_TURN_SECONDS", 0.01)

@@ -123,7 +123,7 @@ async def test_directory_outage_is_logged_once_and_an_emptied_directory_gets_a_f
     assert [record.message[:13] for record in caplog.records] == ["cannot report", "inventory rep"]
 
 
-async def test_new_pool_replaces_the_reported_inventory(running: Running) -> None:
+async def test_directory_lists_only_the_new_blocks_after_a_sidecars_pool_is_replaced(running: Running) -> None:
     await running.directory.announce(NODE, 60)
     running.store(ONE)
     await running.until(lambda: any(one.stored for one in running.directory.reports))

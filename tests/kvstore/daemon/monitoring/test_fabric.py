@@ -73,7 +73,9 @@ async def test_driver_counters_reach_metrics_and_diagnosis(tmp_path, packets, co
         ({}, None, "an RDMA port has no readable counters"),
     ],
 )
-async def test_pod_that_shares_a_device_is_diagnosed_over_netlink(tmp_path, monkeypatch, increases, cause, evidence):
+async def test_rdma_faults_are_diagnosed_from_netlink_counters_if_the_pods_sysfs_has_none(
+    tmp_path, monkeypatch, increases, cause, evidence
+):
     add_device(tmp_path, "nic", {})
     monitor = FabricMonitor("127.0.0.1", root=tmp_path)
     totals = Counter()

@@ -175,7 +175,7 @@ async def test_long_partition_is_detected_even_if_the_sides_have_forgotten_each_
     await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")
 
 
-async def test_restarted_and_new_sidecars_trust_values_after_the_change_logs_have_wrapped(fleet):
+async def test_restarted_and_new_sidecars_do_not_assume_missed_deletes_just_because_the_change_logs_have_wrapped(fleet):
     sides = [await start_holder(fleet, name) for name in "ab"]
     await delete_in_batches(sides[0], HEADS[: 2 * CAPACITY], sides[1:])
     await delete_in_batches(sides[1], HEADS[2 * CAPACITY : 4 * CAPACITY], sides[:1])

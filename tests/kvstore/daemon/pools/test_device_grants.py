@@ -68,7 +68,7 @@ def test_failed_grant_keeps_its_blocks_until_its_write_window_has_quiesced(grant
         grants.conclude(grant)
 
 
-def test_grant_without_a_writer_ends_at_once(grants, windows, settled):
+def test_revoked_grant_of_gpu_blocks_ends_at_once_if_no_peer_is_writing_to_them(grants, windows, settled):
     windows.has_writer = False
     grant = grants.receive(WANTED)
     grants.revoke(grant.grant, grant.epoch, CancelledByCallerError("aborted"))

@@ -50,7 +50,9 @@ async def require_hit(reader, writer):
         for order in (bench.LAYER_MAJOR, bench.BLOCK_MAJOR)[: 2 - bool(model.layer_dims)]
     ],
 )
-async def test_store_copy_needs_at_most_twice_the_descriptors_of_staging(model, order, monkeypatch):
+async def test_device_copy_to_the_store_pool_needs_at_most_twice_as_many_copy_descriptors_as_one_to_the_staging_pool(
+    model, order, monkeypatch
+):
     monkeypatch.setattr(bench.CountingDevice, "pin_chunk_bytes", 1 << 60)  # One edge would outweigh so small a copy.
     layout = bench.MODELS[model]
     layout = replace(layout, layers=4, layer_dims=layout.layer_dims[:4], layer_order=layout.layer_order[:4])

@@ -161,14 +161,14 @@ def test_blocks_that_may_lack_pages_outside_a_sliding_window_are_not_shared() ->
     assert store.acquire(OwnerId("p"), KEYS[:3], 3).cached_blocks == 0
 
 
-def test_a_partly_filled_last_block_is_never_a_shared_one(world: World) -> None:
+def test_grant_does_not_reuse_a_cached_block_for_the_partly_filled_last_block_of_its_prompt(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     grant = world.open(tokens=6, keys=KEYS[:2])
     assert grant.cached_tokens == 4
 
 
-def test_a_fully_cached_prompt_is_complete_at_once(world: World) -> None:
+def test_grant_for_a_fully_cached_prompt_completes_without_a_transfer(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     grant = world.open(tokens=8, keys=KEYS[:2])
@@ -213,7 +213,7 @@ def test_write_window_covers_the_uncached_pages_until_the_last_one_arrives(world
     assert world.windows.closed == [grant.grant]
 
 
-def test_a_fully_cached_prompt_opens_no_write_window(world: World) -> None:
+def test_grant_for_a_fully_cached_prompt_opens_no_memory_to_remote_writes(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     world.open(tokens=8, keys=KEYS[:2])
@@ -307,7 +307,7 @@ def test_error_of_an_expired_grant_has_the_elapsed_time(world: World) -> None:
         world.store.adopt(grant.grant, grant.epoch)
 
 
-def test_an_infinite_timeout_is_capped(world: World) -> None:
+def test_grant_with_an_infinite_timeout_still_expires_within_an_hour(world: World) -> None:
     world.open(seconds=float("inf"))
     world.clock.advance(3600)
     world.store.expire()

@@ -111,7 +111,7 @@ async def test_worker_detach_runs_session_end_callbacks_once_before_it_fails_the
     assert events == ["session ended", "grant failed"]
 
 
-async def test_recorded_handoff_updates_the_history_and_byte_counters_and_calls_on_sent(pool):
+async def test_recording_a_handoff_updates_the_history_and_byte_counters_and_runs_the_sent_callback(pool):
     pool.pushes.record(REPORT, None, Namespace("tenant"))
     status = pool.status()
     assert [each.report for each in status.handoffs] == [REPORT]

@@ -108,7 +108,7 @@ async def test_moving_a_prefix_evicts_it_at_the_source_and_is_refused_if_longer_
         assert (await cached(here), await cached(there)) == (0, 4)
 
 
-async def test_prefix_that_is_extended_during_its_move_is_kept(
+async def test_moving_a_prefix_keeps_the_source_copy_if_a_longer_prompt_extends_it_meanwhile(
     tmp_path: FilePath, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (

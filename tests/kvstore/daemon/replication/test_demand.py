@@ -49,7 +49,7 @@ def test_prefix_on_a_busy_node_becomes_hot_sooner() -> None:
     assert read(demand, "b", "abc", 0.0) == "abc"
 
 
-def test_blocks_that_readers_already_had_do_not_become_hot() -> None:
+def test_prefix_that_reading_peers_already_have_does_not_count_toward_replication() -> None:
     """Each goes on with another chat, and all have the system prompt."""
     demand = HotPrefixTracker()
     assert not any(read(demand, name, "system" + name * 9, 0.0, had=6) for name in "abcdefgh")
@@ -82,7 +82,7 @@ def test_replication_never_moves_more_than_the_reads_that_cause_it(
         assert copied <= moved
 
 
-def test_replica_target_prefills_the_same_model_and_has_room() -> None:
+def test_replication_targets_are_prefill_capable_nodes_with_the_same_model_and_layout_that_are_not_draining() -> None:
     listing = [
         node("both", worker=replace(WORKER, role=Role.BOTH)),
         node("decode", worker=replace(WORKER, role=Role.DECODE)),

@@ -131,7 +131,7 @@ async def test_locally_cached_prefix_is_extended_with_the_blocks_that_a_peer_has
         assert (await here.status()).reads == (ReadCount("complete", path.paths[0], 1, 4),)
 
 
-async def test_a_connection_that_outlasts_its_read_serves_the_next_one(tmp_path, monkeypatch):
+async def test_peer_connection_that_opens_after_its_read_timed_out_is_used_by_the_next_read(tmp_path, monkeypatch):
     connect = ShmTransport.connect
 
     def connect_slowly(transport, endpoint, target, seconds):

@@ -124,7 +124,9 @@ async def test_restored_blocks_are_sent_while_the_rest_is_read_from_disk(node: C
 
 
 @pytest.mark.parametrize("where", ["disk", "memory"])
-async def test_hand_offs_outrank_peer_reads_which_outrank_copies(node: CachePool, engine: FakeEngine, where: str) -> None:
+async def test_peer_reads_are_sent_in_the_store_traffic_class_unless_they_request_background_priority(
+    node: CachePool, engine: FakeEngine, where: str
+) -> None:
     """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
     for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
         node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
@@ -241,7 +243,7 @@ async def test_disk_that_is_slower_than_computing_is_skipped_for_a_while(node: C
     assert [await lend(0.01) for _ in range(200)].count(2) in range(1, 20), "it is tried again"
 
 
-async def test_hung_disk_costs_only_part_of_the_readers_timeout(node: CachePool) -> None:
+async def test_peer_read_is_answered_without_the_disk_blocks_if_the_disk_hangs(node: CachePool) -> None:
     await disk(node, 2).bring(KEYS, 0)
     async with asyncio.timeout(30):
         assert await lending(node, disk(node, 4, is_open=False)).lend(wanted(4), 0.02) == BlocksRead(2, None)

@@ -57,15 +57,15 @@ def test_no_other_striping_is_faster_than_the_plan(offers: list[Offer], stored: 
     assert takes(offers, given, max(0, most - end), computing) <= min(ways) + 1e-5
 
 
-def test_stripes_follow_each_peers_speed_and_blocks() -> None:
+def test_read_is_striped_across_peers_according_to_their_speed_and_the_blocks_that_they_have() -> None:
     assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 300, 0.002)], 0, 1.0, 3) == (Stripe(A, 0, 200), Stripe(B, 200, 300))
     assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 100, 0.001)], 50, 1.0, 3) == (Stripe(B, 50, 100), Stripe(A, 100, 300))
 
 
-def test_short_or_same_host_reads_use_one_peer() -> None:
+def test_read_is_not_striped_across_peers_if_it_is_short_or_they_are_on_the_same_host() -> None:
     assert plan_stripes([Offer(A, 5, 0.001), Offer(B, 5, 0.001)], 0, 1.0, 3) == (Stripe(A, 0, 5),)
     assert plan_stripes([Offer(A, 500, 0.001, near=True), Offer(B, 500, 0.001, near=True)], 0, 1.0, 3) == (Stripe(A, 0, 500),)
 
 
-def test_peer_of_unknown_speed_is_read_alone() -> None:
+def test_read_is_not_striped_and_goes_entirely_to_a_peer_whose_speed_is_not_yet_measured() -> None:
     assert plan_stripes([Offer(A, 500, 0.001), Offer(B, 500, 0.0)], 0, 1.0, 3) == (Stripe(B, 0, 500),)

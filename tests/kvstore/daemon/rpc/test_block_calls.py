@@ -29,7 +29,7 @@ def prefetch(worker, keys):
     worker.sidecar.call(api.PREFETCH, Prefetch(keys), POOL)
 
 
-def test_probe_reports_each_key_in_memory_or_on_disk(worker):
+def test_probe_blocks_rpc_finds_keys_in_memory_and_on_disk_without_restoring_them(worker):
     fresh = chain("fresh", 3)
     worker.store(fresh[:2])
     assert worker.probe((fresh[1], fresh[2], KEYS[4], fresh[0])) == [1, 0, 1, 1]

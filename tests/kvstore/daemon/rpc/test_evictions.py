@@ -54,7 +54,7 @@ def content(monkeypatch: pytest.MonkeyPatch) -> Content:
     return Content()
 
 
-async def test_evicted_blocks_are_reported(content: Content) -> None:
+async def test_worker_is_notified_of_evicted_blocks_unless_they_were_stored_again(content: Content) -> None:
     assert await content.told_after(lambda: content.store(OTHER)) == set(ONE[3:])
 
     def store_and_bring_back() -> None:

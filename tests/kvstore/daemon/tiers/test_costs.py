@@ -72,7 +72,7 @@ def test_queued_prefill_does_not_affect_the_compute_estimate() -> None:
     assert made.computing() > 0.1, "it had the engine for itself"
 
 
-def test_new_worker_does_not_inherit_the_timings_in_progress() -> None:
+def test_prefill_timing_begun_before_a_worker_detached_does_not_affect_the_compute_estimate() -> None:
     made = pace(computing=0.01, reading=0.0)
     made.begin(WORKER, 5.1)
     made.worker_left()

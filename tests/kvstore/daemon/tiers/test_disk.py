@@ -687,7 +687,7 @@ async def test_restore_during_index_loading_waits_only_for_its_own_index_entries
         gates[1].set()
 
 
-async def test_blocks_that_are_evicted_before_their_write_are_reported(world, caplog):
+async def test_blocks_evicted_from_memory_before_they_reach_the_disk_are_counted_in_the_log(world, caplog):
     await world.tier.find_format_dirs()
     world.store.seal(W, world.store.acquire(W, (), 3).blocks, KEYS[:3])
     world.store.release(W)

@@ -186,7 +186,7 @@ async def test_eviction_also_removes_blocks_that_are_only_on_disk(tmp_path: Path
 
 
 @pytest.mark.extended
-async def test_blocks_in_use_are_also_kept_on_disk(tmp_path: Path) -> None:
+async def test_evicting_a_prompt_keeps_the_disk_copies_of_blocks_that_a_request_is_using(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (running, worker):
         await store(worker, KEYS)
         await written(tmp_path, BLOCKS)

@@ -89,7 +89,9 @@ def test_failed_drive_makes_only_its_own_blocks_miss_until_it_is_repaired(worker
 
 @pytest.mark.parametrize("deleted", ["", "index", "blocks"], ids=["directory", "index", "blocks"])
 @pytest.mark.parametrize("num_drives", [1, 3])
-def test_deleted_files_are_created_again(start_sidecar, attach, tmp_path, monkeypatch, caplog, num_drives, deleted):
+def test_disk_tier_recreates_its_files_if_they_are_deleted_while_it_runs(
+    start_sidecar, attach, tmp_path, monkeypatch, caplog, num_drives, deleted
+):
     monkeypatch.setattr(slots, "BATCH_BYTES", 4096)
     monkeypatch.setattr(disk, "_MIN_RETRY_SECONDS", 0.02)
     sidecar = start_sidecar(store_bytes="16KiB", disk_dir=tmp_path / "drive{rank}", disk_bytes=8 * 4160)
@@ -118,7 +120,7 @@ def test_eviction_warns_that_the_failed_drive_may_have_the_blocks(worker, broken
     assert read(worker, PREFIXES[0]) == 0
 
 
-def test_any_drive_can_return_after_all_have_failed(worker, broken):
+def test_disk_tier_resumes_with_one_repaired_drive_after_all_drives_have_failed(worker, broken):
     broken.update(f"drive{number}" for number in range(3))
     assert read(worker, PREFIXES[0]) == 0
     wait_until(lambda: "It resumes" in worker.status().disk_error)
@@ -186,7 +188,9 @@ def test_hung_drive_makes_only_its_own_blocks_miss_until_it_responds(worker, mon
 
 
 @pytest.mark.parametrize(("call", "is_at_start"), [("pwrite", False), ("pread", True), ("open", True)])
-def test_the_only_drive_is_reported_while_it_hangs(start_sidecar, attach, tmp_path, monkeypatch, call, is_at_start):
+def test_status_shows_a_disk_error_while_the_disk_tiers_only_drive_hangs(
+    start_sidecar, attach, tmp_path, monkeypatch, call, is_at_start
+):
     resume = threading.Event()
     real = getattr(os, call)
 

@@ -155,7 +155,7 @@ async def test_node_extends_its_prefix_with_blocks_that_another_uploaded(tmp_pat
         assert other.store.counts().free == BLOCKS
 
 
-async def test_blocks_of_another_model_are_not_found(tmp_path: Path, kept: bytes) -> None:
+async def test_object_store_lookup_does_not_hit_blocks_uploaded_for_another_model(tmp_path: Path, kept: bytes) -> None:
     async with world(f"file://{tmp_path}", model="n") as other:
         assert await other.tier.bring(KEYS, 0) == 0
         assert not other.arena.any()
@@ -320,7 +320,7 @@ class DenyingStore(BaseHTTPRequestHandler):
         """Nothing."""
 
 
-async def test_denied_access_counts_as_a_miss_without_list_permission(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_s3_access_denied_counts_as_a_miss_for_reads_and_as_an_error_for_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), DenyingStore) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for name, value in {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true"}.items():
@@ -340,13 +340,13 @@ async def test_denied_access_counts_as_a_miss_without_list_permission(monkeypatc
         server.shutdown()
 
 
-def test_invalid_url_is_refused() -> None:
+def test_malformed_object_store_url_is_refused() -> None:
     for url in ("bucket", "s4://bucket", "s3:bucket"):
         with pytest.raises(ConfigError, match="--object-url cannot be"):
             Bucket(url, ManualClock())
 
 
-async def test_number_of_working_threads_is_bounded(tmp_path: Path) -> None:
+async def test_object_store_tier_limits_its_concurrent_worker_threads(tmp_path: Path) -> None:
     """However many objects are read: the cores are the engine's."""
     tier = World(tmp_path.as_uri()).tier
     go = threading.Event()

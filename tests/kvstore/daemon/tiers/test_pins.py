@@ -64,7 +64,7 @@ def test_pins_of_prefixes_and_their_sliding_window_blocks_survive_a_restart(work
     assert not list((tmp_path / "disk").rglob("pins*"))
 
 
-def test_a_pin_whose_blocks_are_gone_is_dropped_with_a_warning(worker, attach, tmp_path, caplog):
+def test_saved_pin_is_reported_in_the_log_if_its_blocks_are_missing_after_a_restart(worker, attach, tmp_path, caplog):
     store(worker, KEYS)
     pin(worker, KEYS, Pin.HARD)
     os.truncate(next((tmp_path / "disk").rglob("index")), DESCRIPTION_BYTES)
@@ -72,7 +72,7 @@ def test_a_pin_whose_blocks_are_gone_is_dropped_with_a_warning(worker, attach, t
     wait_until(lambda: f"neither in memory nor on disk: key={KEYS[-1].hex()}" in caplog.text)
 
 
-def test_soft_pin_applies_again_when_a_request_restores_it(worker):
+def test_soft_pinned_prefix_is_pinned_again_when_a_request_restores_it_from_disk(worker):
     store(worker, KEYS)
     pin(worker, KEYS, Pin.SOFT)
     flush_memory(worker)
@@ -81,7 +81,7 @@ def test_soft_pin_applies_again_when_a_request_restores_it(worker):
     wait_until(lambda: list_prompts(worker) == {KEYS[-1]: (6, Pin.SOFT)})
 
 
-def test_evicting_a_soft_pin_ends_it(worker):
+def test_explicitly_evicting_a_soft_pinned_prefix_also_removes_its_pin(worker):
     store(worker, KEYS)
     pin(worker, KEYS, Pin.SOFT)
     assert worker.sidecar.call(api.EVICT_PROMPT, KEYS[-1].hex()[:8], POOL) == 6
@@ -104,7 +104,7 @@ def test_disk_keeps_pinned_and_retained_prefixes(worker):
 
 
 @pytest.mark.parametrize("how", ["acquire", "lease"])
-def test_retention_protects_blocks_in_memory(start_sidecar, attach, how):
+def test_blocks_survive_memory_pressure_while_their_retention_time_lasts(start_sidecar, attach, how):
     worker = attach(start_sidecar(store_bytes="128KiB", eviction="lru"))
     worker.store(KEYS, retention_seconds=3600 if how == "acquire" else 0)
     worker.call(api.LEASE, Lease("reader", KEYS, retention_seconds=3600 if how == "lease" else 0))

@@ -92,7 +92,7 @@ def all_free(node: CachePool) -> bool:
     return node.generation.store.counts().free == BLOCKS
 
 
-async def test_each_source_continues_after_the_blocks_of_earlier_sources(node: CachePool) -> None:
+async def test_each_storage_tier_is_asked_only_for_the_blocks_that_earlier_tiers_did_not_restore(node: CachePool) -> None:
     disk = shelf(node, 2)
     neighbours = shelf(node, 4)
     never = shelf(node, 4)
@@ -138,7 +138,7 @@ async def test_waiting_requests_do_not_repeat_a_restore_that_found_nothing(node:
     assert source.asked == [(2, 0)]
 
 
-async def test_waiting_request_takes_over_when_the_restoring_one_leaves(node: CachePool) -> None:
+async def test_second_request_restores_a_shared_prefix_itself_if_the_request_restoring_it_is_cancelled(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
     restoring = Restorer(node, [source])
     first, second = (asyncio.create_task(restoring.acquire(request(name, KEYS[:2], 2))) for name in "ab")
@@ -157,7 +157,7 @@ async def test_slow_source_is_abandoned_at_its_timeout(node: CachePool, monkeypa
     assert all_free(node)
 
 
-async def test_no_source_is_queried_for_a_request_without_free_blocks(node: CachePool) -> None:
+async def test_no_storage_tier_is_queried_if_the_pool_has_no_room_for_the_request(node: CachePool) -> None:
     source = shelf(node, 4)
     node.generation.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):

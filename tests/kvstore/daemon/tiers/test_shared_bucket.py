@@ -170,7 +170,7 @@ async def test_unresponsive_bucket_is_logged_once(tmp_path: Path, monkeypatch: p
             assert await running.stop() == 0
 
 
-async def test_invalid_url_is_refused_at_start(tmp_path: Path) -> None:
+async def test_sidecar_exits_at_start_if_its_object_store_url_is_invalid(tmp_path: Path) -> None:
     running = Daemon("p", tmp_path, f"unix:{tmp_path / 'd.sock'}", "--object-url=s4://bucket")
     assert running.process.wait(60) == 2
     assert "--object-url cannot be 's4://bucket'" in running.log.read_text()
