@@ -184,7 +184,7 @@ def test_names_that_are_too_long_for_a_status_are_refused(method: rpc.Rpc[Any, A
 
 
 @pytest.mark.parametrize("method", [api.TAKE_OVER, api.FETCH_BLOCKS], ids=lambda method: method.method)
-def test_invalid_block_keys_are_refused(method: rpc.Rpc[Any, Any]) -> None:
+def test_rpc_request_with_a_block_key_that_is_not_16_bytes_is_refused(method: rpc.Rpc[Any, Any]) -> None:
     """The directory would refuse every report of a node that has such a block."""
     example = next(each.example for each in kinds() if each.name == f"{method.method}.request")
     message: Any = method.request.message.FromString(example)
