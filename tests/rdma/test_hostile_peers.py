@@ -75,7 +75,7 @@ def test_repeated_rkey_request_for_a_completed_batch_reports_success(target: Tar
     target.gate.adopt(grant)
 
 
-def test_peer_cannot_write_to_the_mailbox_of_another(target: Target, port: Port) -> None:
+def test_peer_cannot_use_the_rkey_of_another_peers_control_mailbox(target: Target, port: Port) -> None:
     with RawPeer(target, port) as honest, RawPeer(target, port) as hostile:
         address, key, _ = honest.rail.mailbox
         assert hostile.put_at(address, key) is WorkStatus.REM_ACCESS_ERR

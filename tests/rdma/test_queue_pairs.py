@@ -118,7 +118,7 @@ def test_a_thousand_connections_leak_nothing(port: Port, gid: Gid) -> None:
     adapter.close()
 
 
-def test_a_closed_adapter_closes_what_was_left_open(port: Port, gid: Gid) -> None:
+def test_closing_an_rdma_adapter_frees_its_remaining_queue_pairs_regions_and_memory_windows(port: Port, gid: Gid) -> None:
     before = resources()
     adapter = Adapter(port)
     queue = Queue(adapter, 16, 16)
