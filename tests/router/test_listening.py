@@ -18,7 +18,7 @@ from kvferry.workers.session.sidecar_options import name_settings
 
 
 @pytest.mark.parametrize("seconds", [math.inf, 1e10, 1e-6])
-def test_listening_works_with_any_request_timeout(seconds: float) -> None:
+def test_router_socket_can_be_opened_with_an_infinite_huge_or_tiny_request_timeout(seconds: float) -> None:
     _listen("127.0.0.1", 0, seconds).close()
 
 

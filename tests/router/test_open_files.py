@@ -152,7 +152,7 @@ async def test_a_sidecar_keeps_descriptors_for_its_control_port(tmp_path):
             await daemon.close()
 
 
-async def test_control_connections_leave_descriptors_for_the_engine(tmp_path):
+async def test_engine_can_attach_while_idle_connections_flood_a_sidecar_with_a_low_open_file_limit(tmp_path):
     async with directory_server(path := tmp_path / "directory.sock") as directory:
         daemon = Daemon("p", tmp_path, f"unix:{path}", "--listen=127.0.0.1:0", within=("prlimit", f"--nofile=64:{LIMIT}"))
         try:

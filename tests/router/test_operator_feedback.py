@@ -155,7 +155,7 @@ async def test_evicting_a_prefix_that_is_in_use_does_not_report_success(tmp_path
             await admin("EvictPrefix", prefix=QUERY | {"token_ids": tokens})
 
 
-async def test_tenants_text_is_shown_literally_on_one_line(tmp_path, capsys):
+async def test_blocks_command_escapes_control_characters_in_tenant_names_and_request_ids(tmp_path, capsys):
     name = "x\x1b[2J\x9by\n:smile:[b]\u202eü\\"
     literal = r"x\x1b[2J\x9by\n:smile:[b]\u202eü" + "\\"
     async with admin_api(tmp_path) as admin:

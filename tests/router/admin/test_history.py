@@ -22,7 +22,7 @@ from kvferry.router.request.timeline import Span, Timeline
 from kvferry.types import Role
 
 
-def test_series_reports_rates_quantiles_and_gaps():
+def test_time_series_reports_request_rates_and_ttft_quantiles_and_omits_quantiles_while_idle():
     series = TimeSeries(started=1000)
     for n in range(1, 101):
         outcome = "ok" if n % 10 else "internal"
@@ -44,7 +44,7 @@ async def test_event_stream_resumes_at_the_oldest_retained_event(after, expected
         assert (await anext(events)).sequence == expected
 
 
-async def test_memoized_calls_are_shared_bounded_and_expire():
+async def test_admin_reply_cache_merges_identical_calls_limits_concurrent_ones_and_expires_results():
     memo = Memo(1)
     numbers = iter(range(9))
 

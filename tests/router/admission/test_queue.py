@@ -49,7 +49,7 @@ def test_tenant_with_one_request_at_a_time_is_still_charged_for_its_tokens():
     assert abs(served["serial"] - served["steady"]) <= 2000
 
 
-def test_an_idle_tenant_earns_no_credit():
+def test_tenant_gets_no_extra_share_of_the_queue_for_the_time_that_it_was_idle():
     queue = TenantQueue({})
     for _ in range(100):
         add(queue, "early", 100)
@@ -74,7 +74,7 @@ def test_a_stream_of_new_tenants_neither_starves_others_nor_accumulates():
     assert len(queue._idle) <= 20
 
 
-def test_abandoned_requests_are_not_charged():
+def test_request_removed_from_the_queue_does_not_count_against_its_tenants_fair_share():
     queue = TenantQueue({})
     add(queue, "a", 100), add(queue, "a", 100)
     queue.remove(add(queue, "b", 10**6))

@@ -110,14 +110,14 @@ async def test_api_key_whose_tenant_is_an_asterisk_cannot_access_other_namespace
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
-async def test_a_non_ascii_tenant_may_name_itself_in_the_header(router, encoding):
+async def test_namespace_header_accepts_a_non_ascii_tenant_name_in_utf8_or_latin1(router, encoding):
     for name in ("munich", "gateway"):
         headers = bearer(name) | {"x-kvferry-namespace": "münchen".encode(encoding)}
         assert (await complete(router, headers, kv_namespace="münchen")).status_code == 200
         assert router.prefill[0].asked[-1].body["cache_salt"] == "münchen"
 
 
-async def test_a_tenant_cannot_choose_unsalted_cache_ids(router):
+async def test_media_uuids_and_request_ids_from_a_tenants_client_do_not_reach_the_engine(router):
     image = {"type": "image_url", "image_url": {"url": "data:,"}}
     body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}], "request_id": "resp_theirs"}
     await router.http.post("/v1/responses", json=body, headers=bearer("acme"))
@@ -169,11 +169,11 @@ def test_invalid_key_files_are_refused(keys_file, text, message):
     assert "hunter2" not in str(caught.value)
 
 
-def test_admin_key_is_not_printed():
+def test_router_config_repr_hides_the_admin_key():
     assert "hunter2" not in repr(RouterConfig(admin_key="hunter2"))
 
 
-def test_exposed_listener_warns(keys_file):
+def test_router_warns_if_it_listens_beyond_loopback_without_api_keys_and_https(keys_file):
     assert [len(list_http_warnings(RouterConfig(host=host))) for host in ("127.0.0.1", "::1", "::", "10.0.0.1")] == [0, 0, 2, 2]
     assert not list_http_warnings(RouterConfig(host="::", api_keys_file=keys_file, http_cert_file=keys_file))
 

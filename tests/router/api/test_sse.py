@@ -60,7 +60,7 @@ def test_events_are_normalized_to_put_data_last_with_its_json_on_one_line():
     assert read([stream]) == [Batch(b'event: y\nid: 7\nretry: 5\ndata: {"a":1}\n\n')]
 
 
-def test_generated_text_cannot_end_a_response():
+def test_end_of_stream_marker_inside_generated_text_is_not_taken_for_the_last_event():
     event = rb'data: {"type":"text","text":"\nevent: message_stop\ndata: [DONE]\n\n"}' + b"\n\n"
     assert not has_last_event("/v1/messages", event)
     assert not has_last_event("/v1/completions", b"event: message_stop\ndata: {}\n\n")

@@ -68,7 +68,7 @@ def test_audit_locates_the_layer_block_and_rank_of_wrong_kv_despite_fp8_noise(pa
 
 @pytest.mark.parametrize("shape", [(24, 1, 8), (24, 2, 8), (24, 3, 8), (61, 64, 1)])
 @pytest.mark.parametrize(("rounding", "level"), [(ROUNDING_FP8, 1.0), (ROUNDING_16_BITS, 0.2)])
-def test_token_that_rounding_made_an_attention_sink_is_no_fault(shape, rounding, level):
+def test_audit_tolerates_one_token_whose_kv_diverges_because_rounding_made_it_an_attention_sink(shape, rounding, level):
     kv = draw_kv(0, shape)
     served = compute(kv, 0, level)
     served[6:, :1, :, :-1] = shift(served[6:, :1], 0.38, 9)[..., :-1]

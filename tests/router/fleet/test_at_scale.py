@@ -132,7 +132,9 @@ async def test_an_idle_instance_of_a_large_fleet_costs_one_request_per_check(
     assert calls.keys().isdisjoint({"v1/models", "metrics", "metrics/"})
 
 
-async def test_an_open_stream_holds_little_more_than_its_body(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_router_memory_per_open_stream_is_little_more_than_the_request_body_size(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 60)
     body = {"model": MODEL, "messages": [{"role": "user", "content": "word " * 80_000}], "stream": True}
     async with contextlib.AsyncExitStack() as stack:

@@ -199,7 +199,7 @@ def search(tokens, **monitors):
 
 
 @pytest.mark.parametrize("size", [1, 16])
-async def test_blocks_below_an_unknown_parent_are_found_until_they_are_evicted(size):
+async def test_router_matches_cached_blocks_whose_parent_block_it_never_saw_until_they_are_evicted(size):
     model = Model(size)
     instance = create_instance()
     tokens = list(range(400))

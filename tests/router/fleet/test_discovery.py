@@ -201,7 +201,9 @@ async def test_handoffs_pause_only_while_announced_weights_differ(fleet):
         assert ("revision: r1" in str((await fleet.http.get("/ready")).json()["why"])) == (prefill == "d")
 
 
-async def test_idle_instance_with_other_weights_runs_a_step_to_notice_its_update(fleet, monkeypatch):
+async def test_router_makes_an_idle_instance_run_a_step_to_refresh_its_fingerprint_if_its_peers_weights_differ(
+    fleet, monkeypatch
+):
     monkeypatch.setattr("kvferry.router.backends.vllm.monitor._FINGERPRINT_REFRESH_SECONDS", 0)
     await fleet.add("p", "d")
     assert fleet.servers["p"].steps == 0
@@ -230,7 +232,7 @@ async def test_departed_instances_are_forgotten_without_further_announcements(fl
     await eventually(lambda: not fleet.cluster.router.backend.vllm.monitors, "the monitor is released")
 
 
-async def test_one_router_serves_both_engines(fleet):
+async def test_one_router_serves_models_on_both_vllm_and_the_reference_engine(fleet):
     await fleet.start_node("b", fleet.cluster.directory)
     await fleet.cluster.ready()
     assert (await fleet.ask("responses")).status_code == 404
@@ -322,7 +324,7 @@ async def test_prefix_search_says_to_retry_while_no_model_is_served(fleet, model
         await fleet.cluster.router.admin.call("LocatePrefix", query, Principal("test", KeyRole.ADMIN), "local")
 
 
-async def test_further_ranks_of_a_healthy_engine_do_not_count_as_not_ready(fleet):
+async def test_directory_entries_of_an_engines_additional_ranks_are_not_counted_as_unready_instances(fleet):
     await fleet.add("d")
     await fleet.start_node("d/rank1")
     await fleet.announce("d/rank1", worker=None, sidecar="d")

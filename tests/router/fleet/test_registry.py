@@ -211,7 +211,7 @@ def test_startup_waits_for_every_node_but_not_forever():
     assert fleet.health() == (False, False)
 
 
-def test_unprobed_instances_go_first_and_a_hung_one_cannot_take_every_slot():
+def test_readiness_probes_prefer_unprobed_instances_and_one_instance_cannot_take_all_probe_slots():
     assert len({name for pair in Fleet(*many(9), probe=False).registry.take_due(0, 6) for name in pair.key}) == 12
     decodes = many(8)[8:]
     fleet = Fleet(P, *decodes, probe=False)

@@ -90,7 +90,7 @@ def test_a_slow_path_is_found_beside_other_traffic():
 @pytest.mark.parametrize(
     "burst", [{"cross_bytes_per_second": 0.8 * RATE}, {"cross_bytes_per_second": 0.49 * RATE}, {"cpu_wait_fraction": 0.6}]
 )
-def test_a_fault_that_a_burst_masks_is_found_before_the_next_routine_probe(burst, num_masked):
+def test_link_fault_hidden_by_a_traffic_or_cpu_burst_is_found_before_the_next_routine_probe(burst, num_masked):
     fabric = plant({("a", "b", None): {"bytes_per_second": 0.3 * RATE, **burst}}, seconds=0)
     num_before = count_probes(fabric, "a", "b")
     while count_probes(fabric, "a", "b") < num_before + num_masked:
@@ -99,7 +99,7 @@ def test_a_fault_that_a_burst_masks_is_found_before_the_next_routine_probe(burst
     assert list_open(fabric.run(13).tracker) == [("path", "a", "b")]
 
 
-def test_port_that_stays_busy_is_probed_only_at_the_routine_interval():
+def test_port_saturated_by_other_traffic_triggers_no_extra_link_probes():
     busy = {"bytes_per_second": 0.1 * RATE, "cross_bytes_per_second": 0.9 * RATE}
     fabric = plant({("a", None, None): busy}, seconds=30)
     num_before = count_probes(fabric, "a", "b")
@@ -178,7 +178,7 @@ def test_link_that_times_out_counts_as_dead_despite_an_old_slow_probe():
     assert not link.is_dead
 
 
-def test_an_incident_says_that_a_port_has_no_counters():
+def test_link_incident_has_an_unknown_cause_and_says_why_if_the_port_counters_are_unreadable():
     tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "counters": {"ports_without_counters": 1}}}).tracker
     [incident] = tracker.incidents.open.values()
     assert incident.cause == "unknown"
@@ -221,7 +221,7 @@ def test_new_retransmissions_on_a_quiet_port_are_a_fault_even_at_full_speed(usua
     assert link.state == state
 
 
-def test_a_link_whose_acks_cross_a_faulty_port_is_not_another_incident():
+def test_slow_traffic_toward_a_faulty_sender_does_not_open_a_second_link_incident():
     assert list_open(plant({("a", None, None): 0.1, ("b", "a", None): 0.4}).tracker) == [("sender", "a", None)]
 
 

@@ -72,7 +72,7 @@ def test_attributing_misses_in_batches_gives_the_same_causes(seed):
     ("module", "name", "value"),
     [(attribution, "_ESTIMATE_ERROR", 2), (attribution, "_PRESSURE", 100), (memory, "FIRST_MESSAGE", 0)],
 )
-def test_generator_finds_planted_bugs(monkeypatch, module, name, value):
+def test_generated_cache_miss_scenarios_detect_bugs_injected_into_miss_attribution(monkeypatch, module, name, value):
     monkeypatch.setattr(module, name, value)
     with pytest.raises(AssertionError):
         list(map(check, range(12)))

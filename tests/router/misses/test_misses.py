@@ -126,7 +126,7 @@ def as_block(message):
 
 @pytest.mark.parametrize("path", [CHAT, MESSAGES])
 @pytest.mark.parametrize("role", ["system", "user"])
-def test_eviction_is_detected_even_if_a_content_block_is_resent_as_a_string(path, role):
+def test_miss_is_attributed_to_eviction_even_if_message_content_changes_from_a_text_block_to_a_string(path, role):
     instance = Instance()
     first = {"role": role, "content": write(3000)}
     instance.send({"messages": [as_block(first)]}, 3000, 0, path)
@@ -165,7 +165,7 @@ def test_miss_cause_names_the_request_option_that_changed_the_tokenization(name,
 
 
 @pytest.mark.parametrize("is_joined", [False, True])
-def test_billing_header_in_a_chat_is_dropped_up_to_the_end_of_its_line(is_joined):
+def test_prompt_hashing_ignores_an_anthropic_billing_header_line_but_not_the_text_after_it(is_joined):
     def hash_parts(*texts):
         content = "\n".join(texts) if is_joined else [{"type": "text", "text": text} for text in texts]
         return prompts.split({"messages": [{"role": "system", "content": content}]}, {}, 1, drops_billing=True).pack_hashes()
@@ -285,7 +285,7 @@ def test_changed_option_is_reported_as_a_miss_reason_only_if_the_cache_missed(fi
         ({"lookup": [LookupPart(0, 62, MissReason.NEVER_STORED)]}, Cause.ROUTED_ELSEWHERE, "last on a"),
     ],
 )
-def test_evidence_from_the_stores_decides_the_miss_cause(evidence, cause, detail):
+def test_cache_miss_cause_reflects_what_the_kv_stores_report_about_the_prefix(evidence, cause, detail):
     memory = PromptMemory()
     for instance in "ab":
         match = memory.add("", split(chat("", write(1000))), BASE)

@@ -48,7 +48,7 @@ async def test_sglangs_extra_key_separates_caches_as_a_salt_does():
         assert await list_misses(cluster) == [{"new_content": 641}] * 2
 
 
-async def test_vllm_ignores_extra_key():
+async def test_sglangs_extra_key_field_does_not_affect_miss_attribution_on_vllm():
     async with vllm_cluster([{}], [{}]) as router:
         for key in ("red", "blue"):
             (await router.ask(prompt=f"{PROMPT}!", extra_key=key)).raise_for_status()
@@ -63,7 +63,7 @@ async def test_misses_of_a_stream_without_usage_are_attributed_from_the_prefill_
 
 
 @pytest.mark.parametrize(("path", "field"), [("messages", "messages"), ("responses", "input")])
-async def test_blocks_explain_takes_the_id_that_the_client_sees(path, field, capsys):
+async def test_blocks_explain_command_finds_a_request_by_its_response_id(path, field, capsys):
     async with vllm_cluster([{}], [{}], admin_key=ADMIN_KEY) as router:
         complete = router.decode[0]._complete
         router.decode[0]._complete = lambda body: {"id": f"msg_{body['tools'][0]['name']}", **complete(body)}

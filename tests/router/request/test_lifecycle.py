@@ -47,7 +47,7 @@ def test_successful_request_runs_pair_choice_grant_prefill_and_decode_in_order()
     assert attempts.state is State.ENDED
 
 
-def test_an_engine_that_allocates_its_blocks_has_a_grant_step_only_after_a_failover() -> None:
+def test_router_skips_reserving_decode_blocks_until_a_failover_if_the_engine_allocates_them_itself() -> None:
     attempts = Attempts(Rules(needs_decode=True, streams=True, deadline=100, max_failovers=1, needs_grant=False))
     assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]
     for event in (steps.DecodeReady(), steps.Decoded(last=False), steps.Failed(Part.DECODE, GONE, resumable=True)):
@@ -56,7 +56,7 @@ def test_an_engine_that_allocates_its_blocks_has_a_grant_step_only_after_a_failo
     assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
 
 
-def test_single_token_request_skips_the_grant_and_decode_steps() -> None:
+def test_single_token_request_runs_only_prefill_and_reserves_no_decode_blocks() -> None:
     attempts = machine(needs_decode=False)
     assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]
     assert attempts.handle(steps.FirstToken(last=True, token=7), 0) == [steps.Emit(), steps.Cancel(Part.PREFILL), steps.End(None)]
@@ -112,7 +112,7 @@ def test_wait_for_a_full_pool_is_bounded() -> None:
     assert FULL_SECONDS <= now < FULL_SECONDS + 2
 
 
-def test_successful_grant_restarts_the_wait_for_a_full_pool() -> None:
+def test_time_limit_for_retrying_on_full_pools_restarts_once_decode_blocks_are_granted() -> None:
     attempts = machine(deadline=1e9)
     for event in (steps.Chosen(), steps.Failed(Part.GRANT, OutOfBlocksError("full")), steps.TimerFired(), steps.Chosen()):
         attempts.handle(event, 0)
@@ -234,7 +234,7 @@ def test_prefill_failure_after_decode_has_started_does_not_fail_the_request() ->
     assert attempts.handle(steps.Decoded(last=True), 0)[-1] == steps.End(None)
 
 
-def test_impossible_event_is_refused_and_changes_nothing() -> None:
+def test_event_that_is_invalid_in_the_requests_current_state_raises_and_leaves_the_state_unchanged() -> None:
     attempts = machine()
     with pytest.raises(InternalError):
         attempts.handle(steps.Granted(), 0)

@@ -60,7 +60,7 @@ async def test_a_step_that_is_cancelled_before_it_begins_never_runs():
     assert await request.settle() == [Part.PREFILL]
 
 
-async def test_step_can_start_another_step_of_the_same_kind():
+async def test_request_step_started_by_a_step_of_the_same_kind_runs_and_can_be_cancelled():
     request = Request()
     request.start(Part.CHOICE, lambda: request.start(Part.CHOICE, waits=True))
     await request.settle()

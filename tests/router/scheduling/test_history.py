@@ -9,7 +9,7 @@ from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.ranks import RankHistory
 
 
-def test_history_keeps_the_last_instances_of_each_prefix():
+def test_routing_history_remembers_the_instances_that_most_recently_served_each_prefix():
     history = RoutingHistory(max_prefixes=300)
     rng = Random(0)
     prompts = [b""]

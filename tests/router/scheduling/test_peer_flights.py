@@ -94,7 +94,7 @@ def test_load_of_a_peer_router_is_dropped_after_a_lost_late_or_missing_update(fa
     assert routers.count_mirrored() == 1
 
 
-def test_peer_requests_beyond_the_rate_limit_are_counted_from_engine_reports():
+def test_requests_that_a_peer_router_omits_from_its_rate_limited_updates_are_counted_from_engine_load_reports():
     routers = Routers()
     for _ in range(1000):
         routers.place(0)

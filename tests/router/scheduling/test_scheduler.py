@@ -273,7 +273,7 @@ def test_auto_placement_prefills_on_the_decode_instance_only_under_a_tpot_object
     assert fleet.choose(aggregated=True).pair.key == ("d", "d")
 
 
-def test_unstreamed_local_prefill_leaves_the_queue_at_its_predicted_time():
+def test_non_streaming_prefill_on_a_decode_instance_stops_counting_as_queued_after_its_predicted_duration():
     fleet = Fleet("p d").train()
     assert fleet.place(streams=False).pair.is_aggregated
     fleet.now += 30

@@ -180,7 +180,7 @@ async def test_routers_show_the_same_state_as_one_router_that_never_restarts(wor
         await Run(world, f"{run_seed} {number}").play()
 
 
-async def test_shared_entries_are_limited_in_number_and_expire(world):
+async def test_state_shared_between_routers_keeps_only_its_newest_entries_and_expires_them(world):
     one, other = routers = [Replica(world), Replica(world, 5e5)]
     for number in range(300):
         one.values.put(str(number), number, seconds=600)

@@ -99,7 +99,7 @@ async def test_decode_pressure_counts_the_requests_of_other_routers():
         assert f'kvferry_pool_pressure{{model="m",role="decode"}} {240 / 256}' in await router.cluster.metrics()
 
 
-async def test_decode_pressure_takes_the_size_of_unreported_requests_from_the_engine():
+async def test_decode_pool_pressure_uses_the_engines_kv_usage_for_requests_that_no_router_reported():
     async with start(loads=[8], num_blocks=10_000, steps=500_000) as router:  # That is a KV usage of 0.5.
         assert await router.counted('pool_pressure{model="m",role="decode"}') == pytest.approx(0.5, abs=0.01)
 

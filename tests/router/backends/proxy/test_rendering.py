@@ -114,13 +114,13 @@ async def test_requests_with_media_are_not_tokenized_for_routing(path, item, pad
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_instance_without_the_plugin_does_not_tokenize_requests_that_it_would_get_wrong(path):
+async def test_agent_conversations_are_not_tokenized_for_routing_by_an_engine_without_the_kvferry_plugin(path):
     body = Conversation(random.Random(0), 5, 5).build(path)
     with pytest.raises(NotTokenizedError, match="unsupported"):
         await tokenize(Tokenizer(ManualClock()), None, path, body, has_plugin=False)
 
 
-async def test_adapter_digest_is_refreshed_and_unaffected_by_a_wrong_key():
+async def test_cached_lora_digest_expires_and_an_unauthorized_response_is_not_cached():
     responses = [(401, b"no"), (200, b"old"), (200, b"new")]
 
     class Instance:

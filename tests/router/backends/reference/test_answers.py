@@ -113,7 +113,9 @@ async def test_single_token_request_is_served_by_prefill_without_a_handoff(nodes
     assert nodes[1].decodes == []
 
 
-async def test_response_that_ends_with_its_first_token_releases_the_grant(nodes: list[FakeNode], hub: Hub) -> None:
+async def test_response_that_ends_with_its_first_token_frees_the_blocks_reserved_on_the_decode_instance(
+    nodes: list[FakeNode], hub: Hub
+) -> None:
     hub.answer = ()
     async with serving(nodes) as cluster:
         for stream in (False, True):

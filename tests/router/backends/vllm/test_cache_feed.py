@@ -34,7 +34,7 @@ def store(text, index, salt=""):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
+def test_client_that_polls_the_cache_feed_at_any_time_mirrors_exactly_the_engines_cached_blocks(seed):
     rng = random.Random(seed)
     log = CacheLog(max_changes=6)
     cursor = ""

@@ -90,7 +90,7 @@ def test_split_prefill_needs_a_long_prompt_and_idle_instances(obstacle):
     assert plan.params["may_share"] == (obstacle is None)
 
 
-def test_prefill_address_is_predicted_once_it_has_been_stable():
+def test_router_predicts_a_prefills_transfer_params_only_after_consecutive_responses_name_the_same_address():
     overlap = Overlap()
     assert overlap.predict_params("a", "mine") is None
     for engine, port in (("e", 1), ("e", 2), ("restarted", 2)):
@@ -110,7 +110,7 @@ def decide(overlap, *route):
     return overlap.decide(Fleet("p0 d0").place(), "t", 0, Route(*route))
 
 
-def test_prefill_url_whose_address_has_changed_gets_no_concurrent_dispatch_after_a_short_stable_run():
+def test_concurrent_dispatch_stays_off_twenty_responses_after_a_prefills_transfer_address_changed():
     overlap = create_overlap()
     for port in (2, *[1] * 20):
         overlap.note_response("p0", RESPONSE | {"remote_port": port})
@@ -129,7 +129,7 @@ def test_each_data_parallel_engine_has_its_own_address_and_queue():
     assert [decide(overlap, "/chat", 4, num_requests).awaits_start for num_requests in (1, 2)] == [False, True]
 
 
-def test_other_connectors_are_dispatched_sequentially():
+def test_prefill_and_decode_are_not_dispatched_concurrently_with_a_non_kvferry_connector():
     overlap = create_overlap()
     overlap.note_response("p0", {"remote_host": "h", "remote_port": 1})
     assert overlap.plan(Fleet("p0 d0").place(), "t", 0) is None

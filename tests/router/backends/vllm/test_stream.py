@@ -68,7 +68,7 @@ async def relay(packets, rng=None):
     return outputs
 
 
-async def test_tokens_after_the_first_take_the_fast_path():
+async def test_stream_relay_forwards_every_token_event_but_the_first_through_its_fast_path():
     outputs = await relay([frame(A), frame(B), frame(C), END])
     assert outputs == [(A, False), (B, True), (C, True)]
 
