@@ -148,7 +148,7 @@ def test_handoffs_require_both_instances_to_have_the_same_known_weights(fleet, m
 
 
 @pytest.mark.sglang_ci
-def test_request_that_a_pause_retracts_is_prefilled_again(fleet):
+def test_request_retracted_by_pausing_the_engine_is_prefilled_again_and_gives_the_same_tokens(fleet):
     expected = read_tokens(fleet.single.generate(PROMPTS[4], 40))
     sent = count_sent_bytes(fleet.prefill)
     assert read_tokens(generate_with_retraction(fleet.prefill, fleet.decode, PROMPTS[4], 40)) == expected

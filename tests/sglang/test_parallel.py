@@ -54,7 +54,7 @@ def test_dp_attention_on_both_sides_gives_the_same_tokens(servers):
 
 
 @pytest.mark.healthy_fleet
-def test_later_decode_stage_receives_its_layers_and_is_audited(model, servers):
+def test_second_decode_pipeline_stage_receives_its_layers_and_the_audit_locates_corruption_there(model, servers):
     router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
     options = {"router": router, **servers.audit_options}
     prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)

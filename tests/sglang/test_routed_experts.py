@@ -132,7 +132,7 @@ def test_routed_experts_survive_retractions_for_lack_of_memory(moe):
 
 
 @pytest.mark.sglang_ci
-def test_routed_experts_are_right_when_both_instances_cache_the_conversation(moe):
+def test_routed_experts_output_matches_transformers_when_earlier_turns_are_cached(moe):
     prompt = draw_prompt("conversation", 50)
     for turn in range(3):
         body = moe.router.generate(prompt, 20, **EXPERTS).json()

@@ -74,6 +74,6 @@ def test_eagle_page_keys_include_the_next_token_and_the_admin_api_finds_and_evic
 
 
 @pytest.mark.parametrize(("kind", "layer"), [("draft bit", "draft layer 0"), ("draft inputs", "metadata")])
-def test_audit_finds_damage_to_what_only_the_drafter_reads(servers, eagle, kind, layer):
+def test_audit_locates_corruption_in_the_draft_models_kv_and_inputs(servers, eagle, kind, layer):
     with servers.planting(when="received", kind=kind, layer=0, block=2):
         assert get_place(audit(eagle.url, PAIR, draw(kind, 48))) == ("decode", 0, layer, 2, "hand-off")

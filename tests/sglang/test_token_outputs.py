@@ -161,13 +161,13 @@ def test_every_field_of_sglangs_batch_output_is_classified_by_these_tests():
 
 @pytest.mark.parametrize("num_tokens", [1, 2, 6])
 @pytest.mark.parametrize(("path", "fields"), list_cases(EQUAL))
-def test_output_equals_that_of_a_single_server(moe, single, path, fields, num_tokens):
+def test_per_token_output_fields_of_a_disaggregated_request_equal_those_of_a_single_server(moe, single, path, fields, num_tokens):
     response = build_case(path, fields, num_tokens).compare(single.url, moe.router.url)
     assert bool(re.search(r'"routed_experts":"[^"]{32}', response.text)) == ("return_routed_experts" in fields)
 
 
 @pytest.mark.parametrize("fields", [LOGPROBS, LOGPROBS | {"token_ids_logprob": [5, 6]}], ids=["top", "token IDs"])
-def test_request_without_output_equals_that_of_a_single_server(moe, single, fields):
+def test_logprobs_request_for_zero_new_tokens_gets_the_same_response_as_from_a_single_server(moe, single, fields):
     build_case(GENERATE, fields, 0).compare(single.url, moe.router.url)
 
 
