@@ -145,7 +145,7 @@ def test_retry_after_is_the_time_until_the_objective_can_be_met(run):
     run(scenario, "--ttft-objective=3s")
 
 
-def test_the_ttft_objective_grows_with_the_prompt(run):
+def test_admission_allows_a_longer_ttft_for_a_longer_prompt(run):
     async def scenario(world):
         _, short, long = await asyncio.gather(flood(world, 2, num_chunks=40), send(world, delay=1), send(world, 32, delay=1))
         assert short.error

@@ -213,7 +213,7 @@ def test_stalled_peers_do_not_block_hand_offs_to_others() -> None:
         assert handoff.future.done() is (number == 5)
 
 
-def test_hand_offs_alternate_frame_by_frame() -> None:
+def test_handoffs_queued_on_one_link_take_turns_sending_frames() -> None:
     world = World(replace(LAYOUT, layers=8, blocks=6), Faults(delay=1.0, delay_seconds=0.05))
     handoffs = [world.open(number, [2 * number, 2 * number + 1], 4, 60.0) for number in range(3)]
     for handoff, _ in handoffs:
@@ -318,7 +318,7 @@ def test_hand_off_ends_at_its_deadline_if_every_frame_is_lost() -> None:
     assert world.peer.arrivals == []
 
 
-def test_refused_frame_cancels_the_others_in_flight() -> None:
+def test_handoff_fails_without_waiting_for_its_other_frames_when_the_receiver_refuses_one() -> None:
     world = World(SMALL, Faults(delay=1.0, delay_seconds=1.0))
     handoff, ticket = world.open(1, [0, 1], 4, 60.0)
     world.peer.close_window(ticket.grant.grant)

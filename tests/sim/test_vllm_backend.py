@@ -95,7 +95,7 @@ def test_default_timeouts_end_a_stalled_request_but_not_a_long_one_that_progress
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_invariants_hold_under_random_faults(simulate, seed):
+def test_random_engine_faults_cause_only_explained_errors_and_the_router_recovers_afterwards(simulate, seed):
     rng = Random(seed)
 
     async def inject(engine):

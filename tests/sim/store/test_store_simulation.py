@@ -42,7 +42,7 @@ def test_store_invariants_hold_in_random_scenarios(first):
 
 
 @pytest.mark.slow
-def test_windows_and_states_hit_from_the_bucket_alone():
+def test_sliding_window_kv_and_recurrent_states_hit_when_only_the_object_store_has_them():
     done = simulate("--scenario=hybrid", "--first=0", "--seeds=16")
     assert done.stdout.startswith("0 of the seeds"), done.stdout + done.stderr
 
