@@ -51,7 +51,7 @@ def check_round_trip(copier, cache, host, seed=0):
     assert np.array_equal(rows, expected)
 
 
-def test_memory_above_the_drivers_limit_is_pinned(in_vllm, open_copier, cache, host):
+def test_host_memory_larger_than_the_drivers_registration_limit_is_pinned_in_chunks(in_vllm, open_copier, cache, host):
     limit_registrations(CHUNK_BYTES, NUM_CHUNKS)
     with open_copier() as copier:
         assert copier.pin(host)

@@ -111,7 +111,7 @@ def test_chart_knows_the_settings_of_both_connectors():
     assert list_connector_settings("sglang") == variables - {"sidecar", "socket_dir"}
 
 
-def test_chart_is_clean_and_has_the_package_version():
+def test_chart_passes_helm_lint_and_has_the_package_version():
     helm("lint", "--strict", CHART, values={})
     version = tomllib.loads((CHART.parents[1] / "pyproject.toml").read_text())["tool"]["kvferry"]["version"]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version

@@ -71,7 +71,7 @@ def configure_beside_nixl(role, sidecar):
     return {"kv_connector": "MultiConnector", "kv_role": role, "kv_connector_extra_config": {"connectors": children}}
 
 
-def test_dynamo_chooses_the_connector_that_hands_off():
+def test_dynamo_uses_the_protocol_of_the_multi_connector_child_that_does_the_handoffs():
     command = [DYNAMO_PYTHON, "-m", "tests.system.stacks.dynamo_protocols"]
     result = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
