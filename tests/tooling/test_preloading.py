@@ -18,7 +18,7 @@ sys.exit(3)
 """
 
 
-def test_preloaded_process_behaves_like_a_normally_started_one(tmp_path, pytestconfig, monkeypatch):
+def test_process_forked_with_preloaded_imports_behaves_like_a_normally_started_one(tmp_path, pytestconfig, monkeypatch):
     monkeypatch.delenv("KVFERRY_TEST_PRELOAD", raising=False)
     (tmp_path / "settings.py").write_text("import os; EARLY = os.getenv('EARLY')")
     (tmp_path / "program.py").write_text(PROGRAM)
