@@ -39,7 +39,9 @@ def file(tmp_path: FilePath) -> Iterator[int]:
     os.close(fd)
 
 
-def test_each_kind_of_region_is_described_to_peers(regions: Regions, arena: SharedArena, file: int) -> None:
+def test_peers_get_the_size_kind_and_access_of_memfd_file_and_private_memory_regions(
+    regions: Regions, arena: SharedArena, file: int
+) -> None:
     private = np.zeros(100, dtype=np.uint8)
     mapped = np.memmap(f"/proc/self/fd/{file}", dtype=np.uint8, mode="r+", shape=(8192,))
     made = [regions.register(arena.bytes, arena.fd), regions.register(private, readable=False), regions.register(mapped, file)]
@@ -61,7 +63,7 @@ def test_each_kind_of_region_is_described_to_peers(regions: Regions, arena: Shar
     ]
 
 
-def test_a_file_with_holes_is_not_mapped() -> None:
+def test_sparse_shared_memory_file_of_a_peer_is_not_memory_mapped() -> None:
     """A page that was never written would be taken from the machine, for us, when it is read."""
     size = 1 << 20
     whole = SharedArena(size, seed=1)

@@ -19,7 +19,7 @@ def count_named(name):
     return sum(thread.name == name for thread in threading.enumerate())
 
 
-def test_frozen_peers_leave_threads_for_the_others(run_seed):
+def test_connection_setup_for_frozen_peers_cannot_occupy_all_setup_threads(run_seed):
     chance = random.Random(run_seed)
     threads = _SetUpThreads("under test", 8)
     thawed = threading.Event()

@@ -300,7 +300,7 @@ def test_hand_off_with_nothing_to_transfer_is_complete_at_once(rig: Rig, path: P
 # Bounds
 
 
-def test_full_queue_accepts_no_pages_until_there_is_room(rig: Rig, path: Path) -> None:
+def test_handoff_with_a_full_send_queue_refuses_more_pages_until_the_peer_catches_up(rig: Rig, path: Path) -> None:
     layout = replace(LAYOUT, blocks=100)
     target = rig.child_target(layout)
     source = rig.source(POLICIES[path], layout)
@@ -724,7 +724,9 @@ def test_one_of_two_streams_that_breaks_does_not_break_the_hand_off(
     assert source.engine._links == links, "the stream was made anew, not the link"
 
 
-def test_all_streams_may_break_for_a_moment(rig: Rig, proxied: tuple[Target, Target, CutProxy]) -> None:
+def test_handoff_completes_after_all_its_tcp_streams_break_and_reconnect(
+    rig: Rig, proxied: tuple[Target, Target, CutProxy]
+) -> None:
     target, through, proxy = proxied
     source = rig.source(PathPolicy.TCP, LARGE)
     for _ in range(3):  # on a machine that stalls, a moment may be longer than both ends wait

@@ -78,7 +78,7 @@ def test_receive_progress_is_reported_to_the_rank_at_intervals_and_stops_after_a
     assert table.handle(m.Arrived(1, 60), 0.0) == []
 
 
-def test_outbox_delays_offer_messages_until_another_kind_of_message_is_sent():
+def test_rank_delays_its_kv_offers_to_the_sidecar_and_batches_them_with_its_next_other_message():
     class Link:
         def send(self, messages):
             writes.append(messages)
@@ -94,7 +94,7 @@ def test_outbox_delays_offer_messages_until_another_kind_of_message_is_sent():
     assert writes == [[offer, withdrawal]]
 
 
-async def test_ranks_share_a_block_table_only_if_they_report_the_same_pages():
+async def test_sidecar_reuses_one_decoded_block_table_for_ranks_that_send_identical_tables():
     tables = [tuple(range(512)), tuple(range(512)), (*range(511), 600), tuple(range(30_000))]
     received = []
     for table in tables:

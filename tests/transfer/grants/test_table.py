@@ -181,7 +181,7 @@ def test_write_that_arrives_after_the_deadline_fails_the_grant() -> None:
     assert isinstance(it.commands[1].error, DeadlineExceededError)
 
 
-def test_a_complete_grant_outlives_its_writer_but_not_its_deadline() -> None:
+def test_fully_written_grant_survives_the_loss_of_its_sender_but_still_expires_at_its_deadline() -> None:
     it = Opened()
     it.arrive(WHOLE)
     it.quiet()
@@ -327,7 +327,7 @@ def test_grant_stops_waiting_for_checksums_from_a_writer_without_support(told: t
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
-def test_only_a_closed_write_window_can_quiesce(end: Callable[[Opened], None]) -> None:
+def test_report_that_writes_have_stopped_is_refused_while_the_grant_still_accepts_writes(end: Callable[[Opened], None]) -> None:
     it = Opened()
     with pytest.raises(InternalError, match="QUIESCED in state GRANTED"):
         it.quiet()
@@ -444,7 +444,7 @@ def test_sliding_window_layer_accepts_the_writes_of_each_prefill_chunk() -> None
     ],
     ids=["id in use", "cached too many", "cached negative", "few blocks", "twice", "too high", "negative", "another's"],
 )
-def test_invalid_grant_is_not_opened(grant: Grant) -> None:
+def test_grant_with_a_duplicate_id_invalid_blocks_or_an_invalid_cached_token_count_is_refused(grant: Grant) -> None:
     it = Opened()
     with pytest.raises(InternalError):
         it.table.open(grant, OwnerId("other"), 100.0)

@@ -63,7 +63,9 @@ def test_incremental_checksums_read_only_finished_layers(pair, data):
 
 @pytest.mark.parametrize("max_inline_bytes", [0, 1 << 20])
 @pytest.mark.parametrize("corrupt_layer", [None, 0, 5, 7])
-def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, monkeypatch):
+def test_incremental_checksums_detect_a_corrupt_layer_whether_it_arrives_early_or_late(
+    corrupt_layer, max_inline_bytes, monkeypatch
+):
     monkeypatch.setattr(checksummer, "_MAX_AWAITED_BYTES", max_inline_bytes)
     layout = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=128)
     settled = queue.SimpleQueue()

@@ -50,22 +50,22 @@ def imported(program: str, **environ: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.skipif(not native_required(), reason="KVFERRY_REQUIRE_CORE is not set")
-def test_core_is_used_where_it_is_required() -> None:
+def test_native_core_is_loaded_when_the_require_core_variable_is_set() -> None:
     assert ("native core" if native_allowed() else "python twin (KVFERRY_NATIVE=off)") == native.DETAIL
 
 
-def test_fallback_is_used_with_a_reason_if_the_core_is_missing() -> None:
+def test_python_fallback_is_used_and_says_why_if_the_native_core_is_missing() -> None:
     done = imported(_WITHOUT_CORE)
     assert done.stdout.startswith("python twin (the native core cannot be loaded: "), done
 
 
-def test_missing_required_core_is_an_error() -> None:
+def test_import_fails_if_the_native_core_is_required_but_missing() -> None:
     done = imported(_WITHOUT_CORE, KVFERRY_REQUIRE_CORE="1")
     assert done.returncode != 0
     assert "_core" in done.stderr
 
 
-def test_requesting_the_fallback_overrides_requiring_the_core() -> None:
+def test_disabling_the_native_core_selects_the_python_fallback_even_if_the_core_is_required() -> None:
     done = imported("from kvferry.transfer import native; print(native.DETAIL)", KVFERRY_NATIVE="off", KVFERRY_REQUIRE_CORE="1")
     assert done.stdout == "python twin (KVFERRY_NATIVE=off)\n", done
 
@@ -75,7 +75,7 @@ def test_transfer_report_says_that_the_pure_python_fallback_is_in_use_and_why() 
     assert done.stdout == "pure-Python fallback (KVFERRY_NATIVE=off), tcp\n", done
 
 
-def test_core_without_checksums_uses_those_of_the_fallback() -> None:
+def test_native_core_built_without_checksums_uses_those_of_the_python_fallback() -> None:
     done = imported(_WITHOUT_CHECKSUM)
     assert done.stdout == "native core\n", done
 

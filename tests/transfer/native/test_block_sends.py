@@ -171,7 +171,7 @@ def test_write_window_accepts_exactly_the_uncached_blocks_of_its_grant(rig, orde
 
 
 @pytest.mark.parametrize("table", [(0,), (0, -1), (0, LAYOUT.blocks), (0, 1 << 64), (0, 1.0), (0, None), "ab"])
-def test_invalid_block_tables_send_nothing(rig, table):
+def test_send_with_an_invalid_block_table_is_not_started_and_the_grant_stays_usable(rig, table):
     source = rig.source(POLICIES[Path.SHM])
     target = rig.target()
     grant = target.gate.open(2 * SIZE)

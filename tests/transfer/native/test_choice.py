@@ -37,13 +37,13 @@ def test_require_core_variable_accepts_ordinary_spellings(text, expected):
     assert native_required({"KVFERRY_REQUIRE_CORE": text}) is expected
 
 
-def test_core_is_allowed_but_optional_by_default():
+def test_native_core_is_allowed_but_not_required_by_default():
     assert native_allowed({})
     assert not native_required({})
 
 
 @pytest.mark.skipif(importlib.util.find_spec(CORE) is None, reason="the native core is not built")
-def test_core_is_selected_when_built():
+def test_native_core_is_selected_by_default_if_it_is_built():
     result = import_native()
     assert result.stdout.splitlines() == [CORE, "native core"], result.stderr
 
@@ -54,19 +54,19 @@ def test_disabling_native_selects_the_fallback(text):
     assert result.stdout.splitlines() == [FALLBACK, "python twin (KVFERRY_NATIVE=off)"], result.stderr
 
 
-def test_require_core_zero_allows_the_fallback():
+def test_python_fallback_is_allowed_if_the_require_core_variable_is_zero():
     result = import_native(hide_core=True, KVFERRY_REQUIRE_CORE="0")
     assert "python twin (the native core cannot be loaded: " in result.stdout, result.stderr
 
 
-def test_missing_required_core_error_names_the_variable():
+def test_error_for_a_missing_native_core_names_the_environment_variable_that_requires_it():
     result = import_native(hide_core=True, KVFERRY_REQUIRE_CORE="true")
     assert result.returncode != 0
     assert "KVFERRY_REQUIRE_CORE" in result.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize("variable", ["KVFERRY_NATIVE", "KVFERRY_REQUIRE_CORE"])
-def test_invalid_value_is_rejected_on_import(variable):
+def test_import_fails_if_a_variable_that_selects_the_native_implementation_has_an_invalid_value(variable):
     error = import_native(**{variable: "maybe"}).stderr.partition("kvferry.errors.ConfigError")[2]
     assert variable in error
     assert "'maybe'" in error

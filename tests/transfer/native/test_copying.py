@@ -58,7 +58,7 @@ class TestCopy:
             module.copy(dst, src, words(0), words(0, 1), words(8))
         assert not dst.any()
 
-    def test_copy_refuses_arrays_of_the_wrong_kind(self, name: str) -> None:
+    def test_copy_refuses_arrays_that_are_not_flat_contiguous_bytes(self, name: str) -> None:
         module = implementation(name)
         good = np.zeros(100, dtype=np.uint8)
         one = words(1)

@@ -76,7 +76,7 @@ def long_reconnect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class TestCancel:
     @pytest.mark.usefixtures("long_reconnect_timeout")
-    def test_cancelled_write_never_arrives(self, make_pair: MakePair) -> None:
+    def test_target_never_reports_a_cancelled_write_as_arrived(self, make_pair: MakePair) -> None:
         """Source bytes modified after a cancellation are never accepted, and the batch never arrives."""
         pair = make_pair(32 * MIB, serve=False, streams=1)
         pair.mends = True
@@ -98,7 +98,9 @@ class TestCancel:
             assert not (pair.target.memory[:first] == 0xBB).any()
 
     @pytest.mark.usefixtures("long_reconnect_timeout")
-    def test_write_cancelled_midway_never_arrives_with_later_bytes(self, make_pair: MakePair) -> None:
+    def test_write_cancelled_midway_is_not_reported_as_arrived_with_source_bytes_changed_after_the_cancel(
+        self, make_pair: MakePair
+    ) -> None:
         pair = make_pair(64 * MIB)
         pair.mends = True
         pair.target.open(1)
@@ -160,7 +162,7 @@ class TestCancel:
         else:  # Small batches were already sent in full, with the original source bytes.
             assert not (pair.target.memory[:5000] == 2).any()
 
-    def test_poll_returns_when_woken(self, pair: Pair) -> None:
+    def test_wake_call_makes_a_blocking_poll_of_a_link_or_endpoint_return_early(self, pair: Pair) -> None:
         begun = time.monotonic()
         pair.link.wake()
         assert pair.link.poll(PATIENCE) == []
@@ -475,7 +477,9 @@ class TestStreams:
 
     @pytest.mark.usefixtures("long_reconnect_timeout")
     @pytest.mark.parametrize("verb", Verb)
-    def test_batch_continues_on_a_stream_that_replaces_the_only_one(self, make_pair: MakePair, verb: Verb) -> None:
+    def test_batch_completes_after_the_links_only_tcp_stream_breaks_and_is_replaced(
+        self, make_pair: MakePair, verb: Verb
+    ) -> None:
         pair = make_pair(64 * MIB, streams=1)
         fill(pair.initiator.memory, 1)
         fill(pair.target.memory, 2)
@@ -498,7 +502,7 @@ class TestStreams:
             assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
 
-    def test_link_ends_if_no_stream_returns(self, make_pair: MakePair) -> None:
+    def test_link_ends_with_peer_lost_if_its_only_tcp_stream_breaks_and_does_not_reconnect(self, make_pair: MakePair) -> None:
         pair = make_pair(streams=1)
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
@@ -543,7 +547,7 @@ class TestStreams:
         assert sum(nbytes for nbytes, _ in stats) >= 32 * MIB
         assert all(0 <= seconds < PATIENCE for _, seconds in stats)
 
-    def test_invalid_socket_is_refused(self, make_pair: MakePair) -> None:
+    def test_tcp_socket_cannot_be_added_to_an_unknown_or_ended_link(self, make_pair: MakePair) -> None:
         pair = make_pair()
         with pytest.raises((OSError, ValueError)):
             pair.target.endpoint.serve_tcp(12345, pair.near[0].fileno())
@@ -552,7 +556,7 @@ class TestStreams:
             pair.link.add_stream(pair.near[0].fileno())
 
 
-def test_window_closed_during_a_write_quiesces(make_pair: MakePair) -> None:
+def test_write_in_flight_changes_no_memory_after_its_write_window_has_closed(make_pair: MakePair) -> None:
     pair = make_pair(64 * MIB)
     pair.mends = True
     pair.target.open(1)
@@ -570,7 +574,7 @@ def test_window_closed_during_a_write_quiesces(make_pair: MakePair) -> None:
     assert pair.move(Verb.WRITE, words(0), words(0), words(8), epoch=EPOCH + 1) is Status.OK
 
 
-def test_pages_move_when_no_helper_thread_can_be_started() -> None:
+def test_transfer_succeeds_even_if_no_helper_thread_can_be_started() -> None:
     implementation("core")
     done = subprocess.run([sys.executable, "-c", _WITHOUT_THREADS], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

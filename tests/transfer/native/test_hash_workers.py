@@ -60,7 +60,7 @@ def test_core_hash_workers_refuse_ranges_outside_their_memory():
         workers.start(hasher, 1, 1)
 
 
-def test_core_block_patterns_hash_the_same_extents_of_each_block():
+def test_native_core_checksums_each_block_over_the_same_list_of_byte_ranges():
     rng = random.Random(0)
     with closing(core.HashWorkers(MEMORY)) as workers:
         for _ in range(30):

@@ -90,7 +90,7 @@ def ended(side: Side, raw: RawInitiator, status: Status = Status.MALFORMED) -> N
     assert event.data, "the event must include a reason"
 
 
-def test_valid_raw_frames_succeed(side: Side, raw: RawInitiator) -> None:
+def test_target_accepts_well_formed_frames_from_the_raw_protocol_test_peer(side: Side, raw: RawInitiator) -> None:
     """Control case: valid raw frames succeed, so the other tests see failures for the intended reason."""
     still_works(side, raw)
     raw.write(2, [(0, 0, 1)])
@@ -149,7 +149,7 @@ def test_slices_that_disagree_on_their_batchs_slice_count_end_the_link(side: Sid
     assert not any(event.kind == EventKind.ARRIVED for event in side.seen)
 
 
-def test_duplicate_slice_is_counted_once(side: Side, raw: RawInitiator) -> None:
+def test_duplicate_slice_of_a_write_batch_counts_once_toward_its_completion(side: Side, raw: RawInitiator) -> None:
     for number in (0, 0, 0, 1):
         assert not any(event.kind == EventKind.ARRIVED for event in side.look())
         raw.write(1, [(0, INSIDE[0] + number, 1)], slice=number, slices=2)
@@ -182,7 +182,7 @@ def test_late_bytes_on_a_failed_stream_do_not_overwrite_the_retransmitted_data(s
 
 
 @pytest.mark.parametrize("path", ["tcp"])
-def test_batch_id_reused_during_a_slice_causes_no_false_arrival(side: Side, make_raw: MakeRaw) -> None:
+def test_late_slice_of_an_old_batch_does_not_complete_a_new_batch_that_reuses_its_id(side: Side, make_raw: MakeRaw) -> None:
     """Slice 1,000 is still arriving when its batch is evicted and a two-slice batch reuses the op."""
     raw = make_raw()
     honest = make_raw()
@@ -219,7 +219,9 @@ def test_overflowing_extents_are_refused(side: Side, raw: RawInitiator) -> None:
     np.testing.assert_array_equal(side.memory, before)
 
 
-def test_window_closed_during_a_payload_quiesces(side: Side, path: str, make_raw: MakeRaw) -> None:
+def test_rest_of_a_partly_received_write_is_discarded_once_its_write_window_closes(
+    side: Side, path: str, make_raw: MakeRaw
+) -> None:
     """The window quiesces within about a second, even if the rest of the payload never arrives."""
     if path == "shm":
         pytest.skip("there is no payload")
@@ -254,12 +256,12 @@ def test_region_deregistered_during_a_payload_is_not_written_afterwards(side: Si
 
 @pytest.mark.parametrize("path", ["tcp"])
 class TestStreams:
-    def test_wrong_magic_number_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_command_with_a_wrong_magic_number_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         raw.say(b"GET / HTTP/1.1\r\nHost: of another protocol, which is longer than a command\r\n\r\n")
         ended(side, raw)
 
-    def test_truncated_command_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_disconnect_in_the_middle_of_a_command_ends_the_link_as_peer_lost(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         raw.say(command(WRITE, op=1, slices=1)[:40])
         raw.hang_up()
@@ -279,7 +281,7 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 2)
         assert (side.memory[begin : begin + length] == 0xEE).all()
 
-    def test_arrival_is_reported_while_the_next_payload_stalls(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_completed_write_is_reported_while_the_payload_of_the_next_write_stalls(self, side: Side, make_raw: MakeRaw) -> None:
         """The next payload can stall for a long time, for example after packet loss or when the initiator is stopped."""
         raw = make_raw()
         frames = io.BytesIO()
@@ -307,7 +309,9 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         assert [event for event in side.look() if event.kind == EventKind.ARRIVED] == arrived
 
-    def test_unconsumed_read_replies_are_bounded(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_target_stops_accepting_read_commands_from_a_peer_that_does_not_consume_the_replies(
+        self, side: Side, make_raw: MakeRaw
+    ) -> None:
         """The reply queue is bounded: the target stops reading this peer's commands and keeps serving others."""
         raw = make_raw()
         honest = make_raw()
@@ -366,7 +370,9 @@ def _nonsense(rng: random.Random, region: int) -> bytes:
 @pytest.mark.parametrize("path", ["shm"])
 class TestRings:
     @pytest.mark.parametrize("head", [1, 4, 12, 72 + 4, (1 << 20) + 8, 1 << 63, (1 << 64) - 8])
-    def test_invalid_ring_head_ends_only_its_link(self, side: Side, make_raw: MakeRaw, head: int) -> None:
+    def test_peer_that_corrupts_the_head_index_of_its_command_ring_loses_only_its_own_link(
+        self, side: Side, make_raw: MakeRaw, head: int
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         raw.poke(command(WRITE, first=72, op=1, slices=1, window=1, epoch=EPOCH))
@@ -375,7 +381,9 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("size", [0, 4, 7, 9, 71, 73, 80, 1 << 20, 1 << 31, (1 << 32) - 8])
-    def test_invalid_entry_size_ends_only_its_link(self, side: Side, make_raw: MakeRaw, size: int) -> None:
+    def test_command_ring_entry_with_an_invalid_size_ends_only_the_senders_link(
+        self, side: Side, make_raw: MakeRaw, size: int
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         raw.say(command(WRITE, first=size, op=1, slices=1, window=1, epoch=EPOCH, count=1, nbytes=8))
@@ -408,7 +416,9 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("tail", [1, 5000, 1 << 63, (1 << 64) - 1])
-    def test_invalid_completion_tail_harms_no_other_link(self, side: Side, make_raw: MakeRaw, tail: int) -> None:
+    def test_peer_that_corrupts_the_tail_index_of_its_completion_ring_harms_no_other_link(
+        self, side: Side, make_raw: MakeRaw, tail: int
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         struct.pack_into("<Q", raw.ring, 320, tail)
@@ -440,7 +450,7 @@ class TestRings:
         for each in (fd, *ring):
             os.close(each)
 
-    def test_descriptor_that_is_not_a_ring_is_refused(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_shm_link_refuses_a_file_descriptor_that_is_not_a_command_ring(self, side: Side, make_raw: MakeRaw) -> None:
         honest = make_raw()
         near, far = socket.socketpair()
         ring, sq, cq = side.module.create_ring()
@@ -454,7 +464,7 @@ class TestRings:
             os.close(each)
         still_works(side, honest)
 
-    def test_abandoned_batch_never_arrives(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_write_that_its_initiator_marked_as_abandoned_is_not_reported_as_arrived(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
         honest = make_raw()
         still_works(side, raw)
@@ -553,7 +563,9 @@ class TestTargets:
         ids=["kind", "status", "op", "slice", "magic", "bytes", "data for a write"],
     )
     @pytest.mark.parametrize("path", ["tcp"])
-    def test_invalid_replies_end_the_link(self, victim: tuple[Pair, socket.socket, int], reply: tuple[int, ...]) -> None:
+    def test_initiator_ends_the_link_if_the_target_sends_an_invalid_reply(
+        self, victim: tuple[Pair, socket.socket, int], reply: tuple[int, ...]
+    ) -> None:
         pair, sock, _ = victim
         fill(pair.initiator.memory, 1)
         before = pair.initiator.memory.copy()

@@ -82,7 +82,7 @@ def test_refused_and_cancelled_batches_leak_nothing(make_pair: MakePair) -> None
     stays_flat(step, 1000, 1000)
 
 
-def test_closed_windows_leak_nothing(make_pair: MakePair) -> None:
+def test_opening_and_closing_thousands_of_write_windows_leaks_no_resources(make_pair: MakePair) -> None:
     """A link eventually forgets the closed windows that it wrote to."""
     pair = make_pair()
 

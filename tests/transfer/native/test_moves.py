@@ -49,7 +49,7 @@ def check(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -
 
 @pytest.mark.parametrize("verb", Verb)
 class TestMoves:
-    def test_whole_region_is_transferred(self, filled: Pair, verb: Verb) -> None:
+    def test_single_extent_can_transfer_an_entire_registered_memory_region(self, filled: Pair, verb: Verb) -> None:
         check(filled, verb, words(0), words(0), words(1 << 20))
 
     def test_scattered_pages_are_transferred(self, filled: Pair, verb: Verb) -> None:
@@ -75,7 +75,9 @@ class TestMoves:
         assert filled.wait(filled.last_batch) == [Status.OK]
         assert filled.results[filled.last_batch][1] == 0
 
-    def test_adjacent_extents_are_transferred(self, filled: Pair, verb: Verb) -> None:
+    def test_adjacent_byte_ranges_are_transferred_correctly_to_destinations_in_reverse_order(
+        self, filled: Pair, verb: Verb
+    ) -> None:
         check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
     def test_strided_batch_copies_its_extents_at_each_base_offset(self, filled: Pair, verb: Verb) -> None:
@@ -91,7 +93,7 @@ class TestMoves:
         np.testing.assert_array_equal(filled.initiator.memory, ours)
         np.testing.assert_array_equal(filled.target.memory, theirs)
 
-    def test_int64_arrays_are_accepted(self, filled: Pair, verb: Verb) -> None:
+    def test_batch_accepts_offsets_and_lengths_as_signed_int64_arrays(self, filled: Pair, verb: Verb) -> None:
         numbers = [np.array([n], dtype=np.int64) for n in (1, 2, 3)]
         status = filled.link.submit(1, int(verb), 0, 1, EPOCH, TAG, 0, 0, *numbers, float("inf"))
         assert status == Status.OK

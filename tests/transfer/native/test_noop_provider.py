@@ -179,7 +179,7 @@ def test_core_reports_arrival_promptly_if_the_last_slices_of_a_batch_all_take_an
 
 
 @pytest.mark.parametrize("ending", ["return", "raise", "wait", "cancel", "close"])
-def test_core_posts_deferred_writes_and_control_messages_however_the_batching_call_ends(connect, ending):
+def test_native_core_posts_deferred_writes_and_control_messages_even_if_the_batching_callback_raises_or_cancels(connect, ending):
     rig = connect(on_device=False)
     links = [rig.connect(1) for _ in range(8)]
     completions = []

@@ -30,7 +30,9 @@ class TestSubmit:
         [(SIZE - 9, 10), (SIZE, 1), (SIZE + 1, 1), (0, SIZE + 1), ((1 << 64) - 1, 2), ((1 << 64) - 5, 5), (5, (1 << 64) - 5)],
     )
     @pytest.mark.parametrize("verb", Verb)
-    def test_local_extent_out_of_range_is_refused(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
+    def test_batch_with_an_extent_outside_the_local_memory_region_is_refused(
+        self, pair: Pair, verb: Verb, offset: int, length: int
+    ) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [0, offset], [0, 16], [8, length]) is Status.OUT_OF_RANGE
         self.still_works(pair)
@@ -49,7 +51,7 @@ class TestSubmit:
         self.still_works(pair)
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_overlapping_destinations_are_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_batch_whose_destination_ranges_overlap_is_refused(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         apart = [0, 100, 200]
         close = [0, 9, 1000]
@@ -65,14 +67,16 @@ class TestSubmit:
         assert pair.move(Verb.WRITE, [0, 3], [0, 100], [50, 50]) is Status.OK
         np.testing.assert_array_equal(pair.target.memory[100:150], pair.initiator.memory[3:53])
 
-    def test_batch_id_in_flight_is_refused(self, make_pair: MakePair) -> None:
+    def test_batch_that_reuses_the_id_of_a_batch_in_flight_is_refused(self, make_pair: MakePair) -> None:
         pair = make_pair(serve=False)
         assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.OK
         with pytest.raises(ValueError, match="already in flight"):
             pair.submit(Verb.WRITE, [0], [0], [8], batch=1)
 
     @pytest.mark.parametrize("wrong", [{"batch": 0}, {"tag": bytes(15)}, {"traffic": 3}])
-    def test_invalid_arguments_are_refused(self, pair: Pair, wrong: dict[str, Any]) -> None:
+    def test_submit_refuses_an_invalid_batch_id_tag_or_traffic_class_and_unequal_array_lengths(
+        self, pair: Pair, wrong: dict[str, Any]
+    ) -> None:
         with pytest.raises(ValueError, match=r"."):
             pair.submit(Verb.WRITE, [0], [0], [8], **wrong)
         with pytest.raises(ValueError, match=r"."):
@@ -81,7 +85,7 @@ class TestSubmit:
             pair.submit(Verb.WRITE, [0], [0], [8], steps=(words(0, 8), words(0)))
 
     @pytest.mark.parametrize("verb", Verb)
-    def test_repeated_extents_are_checked_for_range_and_overlap_at_every_offset(self, pair: Pair, verb: Verb) -> None:
+    def test_strided_batch_is_checked_for_bounds_and_overlap_at_every_base_offset(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [8], [0], [8], steps=(words(0, SIZE - 15), words(0, 8))) is Status.OUT_OF_RANGE
         apart = words(0, 100)
@@ -136,21 +140,21 @@ class TestTarget:
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0], [0], [8], remote_region=region)
         assert not other.any()
 
-    def test_unknown_window_is_refused(self, pair: Pair) -> None:
+    def test_write_that_names_an_unknown_write_window_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], window=2)
 
     @pytest.mark.parametrize("epoch", [EPOCH - 1, EPOCH + 1, 0])
-    def test_wrong_epoch_is_refused(self, pair: Pair, epoch: int) -> None:
+    def test_write_whose_epoch_differs_from_that_of_its_write_window_is_refused(self, pair: Pair, epoch: int) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], epoch=epoch)
 
-    def test_closed_window_is_refused(self, pair: Pair) -> None:
+    def test_write_to_a_closed_write_window_is_refused_as_stale(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8])
 
-    def test_reopened_window_accepts_only_its_new_epoch(self, pair: Pair) -> None:
+    def test_reopened_write_window_refuses_writes_that_carry_its_previous_epoch(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
         pair.target.open(1, epoch=EPOCH + 1)
@@ -173,13 +177,15 @@ class TestTarget:
         ],
         ids=str,
     )
-    def test_write_one_byte_outside_the_window_is_refused_whole(self, pair: Pair, extents: list[tuple[int, int]]) -> None:
+    def test_write_that_exceeds_its_write_window_by_even_one_byte_is_refused_entirely(
+        self, pair: Pair, extents: list[tuple[int, int]]
+    ) -> None:
         """The part inside the window is not written either, because a slice is validated before any of it is copied."""
         pair.target.open(1, (1000, 1000), (3000, 1000))
         offsets, lengths = (list(column) for column in zip(*extents, strict=True))
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0] * len(offsets), offsets, lengths)
 
-    def test_write_between_the_pages_of_a_window_is_refused(self, pair: Pair) -> None:
+    def test_write_into_a_gap_between_the_pages_of_a_write_window_is_refused(self, pair: Pair) -> None:
         """The window covers every other 4 KiB page, which the core stores as a bitmap instead of a sorted list."""
         pair.target.open(1, *((page * 4096, 4096) for page in range(0, 64, 2)))
         fill(pair.initiator.memory, 1)
@@ -191,13 +197,13 @@ class TestTarget:
             assert pair.move(Verb.WRITE, [0], [offset], [2]) is Status.OUTSIDE_WINDOW
             np.testing.assert_array_equal(pair.target.memory, before)
 
-    def test_adjacent_extents_merge_into_one_window(self, pair: Pair) -> None:
+    def test_one_write_may_span_adjacent_and_overlapping_ranges_of_a_write_window(self, pair: Pair) -> None:
         pair.target.open(1, (2000, 1000), (1000, 1000), (1500, 700))
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0], [1000], [2000]) is Status.OK
         np.testing.assert_array_equal(pair.target.memory[1000:3000], pair.initiator.memory[:2000])
 
-    def test_large_batch_writes_nothing_outside_its_window(self, make_pair: MakePair) -> None:
+    def test_large_write_that_overruns_its_write_window_fails_and_changes_nothing_outside_it(self, make_pair: MakePair) -> None:
         """The batch fails, no arrival is reported, and nothing outside the window is written."""
         pair = make_pair(8 << 20)
         half = 4 << 20
@@ -246,7 +252,7 @@ class TestBounds:
         np.testing.assert_array_equal(pair.initiator.memory[: 1 << 16], pair.target.memory[: 1 << 16])
         assert pair.move(Verb.WRITE, [0], [0], [64]) is Status.OK
 
-    def test_extents_in_flight_are_bounded(self, make_pair: MakePair) -> None:
+    def test_link_returns_busy_for_a_batch_that_would_exceed_its_limit_of_extents_in_flight(self, make_pair: MakePair) -> None:
         pair = make_pair(2 << 20, serve=False)
         pair.target.open(1)
         places = np.arange(600_000, dtype=np.uint64) * np.uint64(2)
@@ -260,7 +266,7 @@ class TestBounds:
 
 
 class TestWindows:
-    def test_invalid_window_is_refused(self, side: Side) -> None:
+    def test_opening_a_write_window_fails_for_out_of_range_extents_a_duplicate_id_or_an_unknown_region(self, side: Side) -> None:
         endpoint = side.endpoint
         for extents in ([(SIZE, 1)], [(0, SIZE + 1)], [(0, 10), ((1 << 64) - 1, 2)]):
             with pytest.raises(ValueError, match=r"."):
@@ -296,7 +302,7 @@ class TestWindows:
         assert held_bytes() - before < 4 << 20
         endpoint.close()
 
-    def test_thousands_of_windows_can_be_open(self, side: Side) -> None:
+    def test_endpoint_can_have_thousands_of_write_windows_open_at_once(self, side: Side) -> None:
         for window in range(1, 2001):
             side.open(window, (window * 100, 100))
         for window in range(1, 2001):

@@ -54,7 +54,7 @@ class SlowPeer:
         self.unsent = self.unsent[nbytes:]
 
 
-def test_core_serves_a_healthy_link_while_other_peers_stop_within_frames(run_seed):
+def test_native_core_serves_a_healthy_link_while_other_peers_stall_in_the_middle_of_a_frame(run_seed):
     def words(*values):
         return np.array(values, np.uint64)
 
@@ -92,7 +92,7 @@ def test_core_serves_a_healthy_link_while_other_peers_stop_within_frames(run_see
 
 
 @pytest.mark.skipif(native.Polled is None, reason="the fallback is selected")
-def test_core_poller_serves_a_link_while_other_sources_always_have_results():
+def test_native_core_poller_does_not_starve_a_link_while_other_endpoints_are_always_ready():
     is_done = threading.Event()
     arrived = queue.SimpleQueue()
     with ExitStack() as stack:

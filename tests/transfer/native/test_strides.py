@@ -19,7 +19,7 @@ def implementations(request):
 
 
 @pytest.mark.parametrize("unit", [3, 256], ids=["runs", "bitmap"])
-def test_strided_write_window_accepts_exactly_its_bytes(make_pair, unit):
+def test_strided_write_window_accepts_only_writes_that_lie_within_its_pages(make_pair, unit):
     pair = make_pair(1 << 16)
     for window, pages in enumerate([(0, 3), (1, 2), (2, 3, 5), (0, 1, 2, 3)], 1):
         extents = words(*pages) * unit, words(*[unit] * len(pages))
@@ -34,7 +34,7 @@ def test_strided_write_window_accepts_exactly_its_bytes(make_pair, unit):
             core.open_strided_window(pair.target.endpoint, 9, EPOCH, 0, words(0), words(unit), stride, num_copies)
 
 
-def test_repeated_extents_are_rejected_exactly_if_they_overlap(make_pair):
+def test_strided_write_is_rejected_if_and_only_if_its_destination_ranges_overlap(make_pair):
     pair = make_pair(1 << 16)
     random = Random(0)
     for batch in range(1, 200):
@@ -44,7 +44,7 @@ def test_repeated_extents_are_rejected_exactly_if_they_overlap(make_pair):
         assert status is (Status.OK if len(written) == 8 else Status.OVERLAP)
 
 
-def test_frames_of_one_window_arrive_in_order(make_pair):
+def test_small_write_does_not_overtake_an_earlier_large_write_to_the_same_write_window(make_pair):
     pair = make_pair(32 << 20, streams=1, serve=False, copy_threads=1)
     pair.target.open(1)
     for tag, start, length in ((b"a" * 16, 0, 30 << 20), (b"b" * 16, 30 << 20, 2 << 20)):

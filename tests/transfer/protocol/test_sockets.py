@@ -143,7 +143,7 @@ def test_closing_wakes_a_blocked_reader(pair: Pair) -> None:
     hang_up(pair[1])
 
 
-def test_descriptors_come_with_a_frame_in_their_order() -> None:
+def test_file_descriptors_sent_with_a_frame_are_received_in_the_same_order() -> None:
     one, other = socket.socketpair()
     with one, other:
         before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208

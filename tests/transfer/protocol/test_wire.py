@@ -152,7 +152,7 @@ def test_damaged_frames_decode_to_a_frame_or_raise_a_protocol_error(frame: Frame
 
 
 @pytest.mark.parametrize("number", range(1, 6))
-def test_body_size_is_bounded(number: int) -> None:
+def test_frame_header_that_declares_an_oversized_body_is_refused(number: int) -> None:
     magic = encode(FAIL)[:6]
     with pytest.raises(ProtocolError, match="too large"):
         decode_head(struct.pack("<6sHI", magic, number, 2**32 - 1))
@@ -241,7 +241,7 @@ def test_handshake_of_an_earlier_version_has_no_checksum_support() -> None:
     assert found == Hello(IDENTITY, Path.TCP, "0" * 16, 0, (), checksums=False)
 
 
-def test_nesting_too_deep_is_refused() -> None:
+def test_frame_with_too_deeply_nested_json_is_a_protocol_error() -> None:
     with pytest.raises(ProtocolError):
         decode(1, b"[" * 60_000)
 

@@ -221,7 +221,7 @@ def test_invalid_descriptors_are_refused_and_closed(target: Target, name: str) -
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 60])
-def test_a_wrong_number_of_descriptors_is_refused(target: Target, count: int) -> None:
+def test_shm_handshake_with_the_wrong_number_of_file_descriptors_is_refused(target: Target, count: int) -> None:
     with Writer(target, Path.SHM) as writer:
         writer.say(fds=([*writer.ring] + [writer.arena.fd] * count)[:count])
         assert isinstance(refused(writer), ProtocolError)
@@ -276,7 +276,7 @@ def test_file_truncated_after_it_was_passed_fails_only_its_write(target: Target)
     works(target, Path.SHM)
 
 
-def test_unreadable_file_fails_the_write(target: Target) -> None:
+def test_shm_write_is_refused_if_the_sender_passed_a_write_only_file_descriptor(target: Target) -> None:
     with Writer(target, Path.SHM) as writer:
         fd = write_only()
         writer.say(fds=[*writer.ring, fd])
@@ -315,7 +315,7 @@ def test_link_accepts_only_streams_with_its_token_from_its_peer(target: Target) 
     ],
     ids=["first again", "another life", "another pool", "unknown"],
 )
-def test_streams_that_belong_to_no_link_are_refused(
+def test_tcp_stream_whose_handshake_does_not_match_an_existing_link_is_refused(
     target: Target, changes: dict[str, object], error: type[KvferryError]
 ) -> None:
     with Writer(target, Path.TCP).greet() as writer, Writer(target, Path.TCP) as other:
@@ -325,7 +325,7 @@ def test_streams_that_belong_to_no_link_are_refused(
         assert writer.write(target.gate.open(16), WHOLE) is Status.OK
 
 
-def test_ended_link_accepts_no_stream(target: Target) -> None:
+def test_new_tcp_stream_cannot_join_a_link_that_has_ended(target: Target) -> None:
     with Writer(target, Path.TCP).greet() as writer, Writer(target, Path.TCP) as other:
         grant = target.gate.open(32)
         assert writer.write(grant, WHOLE) is Status.OK

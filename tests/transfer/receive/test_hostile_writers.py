@@ -182,7 +182,7 @@ def test_a_writer_that_is_gone_fails_the_grants_it_wrote_to(target: Target, stop
 
 @PATHS
 @pytest.mark.parametrize("says_goodbye", [True, False])
-def test_a_grant_that_is_complete_survives_its_writer(target: Target, path: Path, says_goodbye: bool) -> None:
+def test_fully_written_grant_stays_usable_after_its_sender_disconnects(target: Target, path: Path, says_goodbye: bool) -> None:
     grant = target.gate.open(16)
     other = target.gate.open(32)
     with Writer(target, path).greet() as writer:
@@ -203,7 +203,7 @@ def test_a_grant_that_is_complete_survives_its_writer(target: Target, path: Path
 
 
 @PATHS
-def test_a_writer_may_abort_a_grant(target: Target, path: Path) -> None:
+def test_abort_from_the_sender_fails_only_the_grant_that_it_names(target: Target, path: Path) -> None:
     grant = target.gate.open(32)
     other = target.gate.open(16)
     with Writer(target, path).greet() as writer:

@@ -61,6 +61,6 @@ def test_write_events_for_adjacent_tokens_and_layers_are_merged():
         write(0, 2, 4, 4)._replace(kind=EventKind.QUIET),
     ],
 )
-def test_unrelated_write_events_are_not_merged(second):
+def test_write_events_that_do_not_form_one_contiguous_range_from_one_link_are_not_merged(second):
     events = [write(0, 2, 0, 4), second]
     assert _merge_writes(events) == events

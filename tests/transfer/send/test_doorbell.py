@@ -70,7 +70,7 @@ def poke(fd: int, offset: int, value: int) -> None:
         memory[offset : offset + 8] = value.to_bytes(8, "little")
 
 
-def test_record_arrives_unchanged(make: Make) -> None:
+def test_page_announcement_passes_through_the_doorbell_ring_unchanged(make: Make) -> None:
     ringing, draining, _ = make(4)
     assert ringing.ring(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST)
     assert list(announcements(draining.drain(0))) == [Announcement(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST, 0)]
@@ -120,7 +120,7 @@ def test_doorbell_is_a_bounded_queue_for_any_order_of_calls(
     assert pushes(draining.drain(0)) == model
 
 
-def test_two_threads_lose_and_reorder_nothing(make: Make) -> None:
+def test_doorbell_ring_delivers_all_records_in_order_from_a_producer_thread_to_a_consumer_thread(make: Make) -> None:
     ringing, draining, _ = make(256)
     count = 10_000
     heard: list[int] = []
@@ -164,7 +164,7 @@ def test_invalid_ring_head_is_an_error_and_yields_no_records(make: Make, head: i
 
 
 @pytest.mark.parametrize("tail", [100, 2**64 - 5, 2**63])
-def test_invalid_tail_makes_the_ring_full_and_overwrites_nothing(make: Make, tail: int) -> None:
+def test_corrupt_tail_index_never_makes_the_producer_overwrite_unread_ring_records(make: Make, tail: int) -> None:
     ringing, draining, fd = make(4)
     poke(fd, TAIL, tail)
     rung = [number for number in range(20) if ring(ringing, number)]
@@ -183,7 +183,7 @@ def test_consumer_ignores_a_ring_tail_that_was_overwritten_in_shared_memory(make
 
 
 @pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_only_a_sealed_ring_of_this_version_is_accepted(name: str) -> None:
+def test_doorbell_refuses_ring_memory_that_is_unsealed_or_has_an_invalid_header(name: str) -> None:
     module = IMPLEMENTATIONS[name]
     ring_fd, event_fd = module.create_doorbell(8)
     plain = os.memfd_create("plain", os.MFD_ALLOW_SEALING)

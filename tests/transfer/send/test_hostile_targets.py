@@ -267,7 +267,7 @@ def after_a_write(data: Callable[[int], bytes]) -> Play:
         "stale", "outside", "source lost", "closes",
     ],
 )  # fmt: skip
-def test_a_bad_answer_to_a_write_fails_the_hand_off(
+def test_invalid_reply_to_a_write_fails_the_handoff_with_an_error_that_names_the_peer(
     source: Source, impostor: Callable[[Play], Impostor], play: Play, error: type[KvferryError]
 ) -> None:
     handoff = source.engine.open(impostor(play).ticket(), BLOCKS, PATIENCE)
@@ -295,7 +295,9 @@ def test_unsolicited_acknowledgement_fails_the_open_hand_offs(source: Source, im
     assert (error.where.stage, error.where.peer, error.where.path) == (Stage.HANDOFF, str(TARGET), Path.TCP)
 
 
-def test_a_peer_that_stops_reading_does_not_hold_a_hand_off(source: Source, impostor: Callable[[Play], Impostor]) -> None:
+def test_handoff_fails_at_its_deadline_if_the_peer_stops_reading_from_its_socket(
+    source: Source, impostor: Callable[[Play], Impostor]
+) -> None:
     """More than the kernel takes is on its way when the deadline comes: the sending thread is stuck in a send."""
     rig = Rig(FilePath())
     large = replace(LAYOUT, heads=32, head_dim=128, blocks=40)

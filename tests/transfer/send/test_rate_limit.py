@@ -22,16 +22,16 @@ def simulate(background, limiter=None, start=0.0):
 
 
 @pytest.mark.parametrize("background", [[False], [True], [False] * 8, [True] * 4])
-def test_links_share_the_cap_equally(background):
+def test_links_of_equal_priority_share_the_send_rate_limit_equally(background):
     assert simulate(background) == pytest.approx([1 / len(background)] * len(background), abs=0.005)
 
 
-def test_background_links_yield_without_starving():
+def test_background_traffic_gets_a_sixteenth_of_the_send_rate_while_a_handoff_competes():
     handoff, *others = simulate([False] + [True] * 8)
     assert (handoff, sum(others)) == pytest.approx((15 / 16, 1 / 16), abs=0.01)
 
 
-def test_idle_time_is_not_saved_up_or_counted_as_throttled():
+def test_rate_limiter_neither_allows_extra_bytes_after_idle_time_nor_counts_it_as_throttled():
     limiter = RateLimiter(RATE)
     simulate([False] * 3, limiter)
     assert simulate([False], limiter, start=100) == pytest.approx([1], abs=0.005)

@@ -297,7 +297,7 @@ TestSessionMachine.settings = settings(max_examples=80, stateful_step_count=40)
 
 
 @pytest.mark.parametrize("cached", [0, 4, TOKENS])
-def test_ready_all_gives_the_same_report_as_marking_all_pages_ready_and_finishing(cached):
+def test_marking_a_whole_handoff_ready_in_one_call_gives_the_same_report_as_marking_its_pages_and_finishing(cached):
     whole = session_of(cached=cached)
     stepwise = session_of(cached=cached)
     whole.ready_all(1.0)

@@ -104,7 +104,7 @@ def test_broken_stream_is_dropped_if_the_peer_has_no_more_room() -> None:
 
 
 @pytest.mark.parametrize(("failures", "spare"), [(0, 0), (1, 1), (2, 3), (1, 0), (3, 2)])
-def test_first_stream_tries_every_alternative_route(failures: int, spare: int) -> None:
+def test_links_first_stream_is_retried_once_per_alternative_route_before_the_connect_fails(failures: int, spare: int) -> None:
     native: Any = SimpleNamespace(streams=0, ended=False)
     native.end = lambda: setattr(native, "ended", True)
     tries = 0

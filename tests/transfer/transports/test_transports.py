@@ -108,7 +108,7 @@ def test_reads_and_writes_copy_exactly_the_requested_bytes(
 
 
 @pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
-def test_batch_with_steps_repeats_its_extents_at_each_step(ends: Ends, op: Op) -> None:
+def test_batch_with_steps_copies_its_extents_once_per_base_offset(ends: Ends, op: Op) -> None:
     rows = [(100, 2000, 30), (150, 2100, 7), (300, 0, 30), (350, 100, 7)]
     source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
     expected = moved(source, target, rows)
@@ -161,7 +161,7 @@ def test_refused_batch_changes_nothing_and_keeps_the_link_open(ends: Ends, case:
     assert statuses(ends.link, write([0], [0], [SIZE]), read([0], [0], [SIZE])) == [Status.OK, Status.OK]
 
 
-def test_window_of_many_extents_can_be_written(ends: Ends) -> None:
+def test_write_window_made_of_many_extents_at_uneven_offsets_accepts_a_write_to_all_of_them(ends: Ends) -> None:
     """More of them than an RDMA device is asked to have keys for, at uneven distances."""
     starts = [number * 100 + number % 7 for number in range(600)]
     lengths = [1 + number % 50 for number in range(600)]
@@ -172,7 +172,7 @@ def test_window_of_many_extents_can_be_written(ends: Ends) -> None:
     assert np.array_equal(ends.far, expected)
 
 
-def test_only_the_extents_of_a_window_may_be_written(ends: Ends) -> None:
+def test_write_is_refused_outside_the_byte_ranges_of_an_open_write_window(ends: Ends) -> None:
     ends.open_window(9, 1, offsets(100, 300), offsets(100, 50))
     scope = Scope(GrantId(9), Epoch(1))
     assert statuses(ends.link, write([0, 200], [100, 300], [100, 50], scope)) == [Status.OK]
@@ -184,7 +184,7 @@ def test_only_the_extents_of_a_window_may_be_written(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [100], [1], scope)) == [Status.STALE_WINDOW]
 
 
-def test_a_batch_that_was_cancelled_completes_once(ends: Ends) -> None:
+def test_cancelled_batch_yields_exactly_one_completion(ends: Ends) -> None:
     batches = [write([0], [0], [SIZE]) for _ in range(20)]
     assert ends.link.submit(*batches) == 20
     for batch in batches:

@@ -27,7 +27,7 @@ def test_missing_pyverbs_error_gives_the_install_command(tmp_path: Path) -> None
     assert "apt-get install python3-pyverbs" in loaded_from(tmp_path)
 
 
-def test_package_built_for_another_python_is_reported(tmp_path: Path) -> None:
+def test_pyverbs_built_for_another_python_version_is_named_in_the_load_error(tmp_path: Path) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / "pyverbs/device.cpython-27-x86_64-linux-gnu.so").touch()
@@ -47,7 +47,7 @@ def test_other_packages_in_the_folder_of_pyverbs_stay_unimportable(tmp_path: Pat
 
 
 @pytest.mark.parametrize("module", ["__init__", "device"])
-def test_any_import_error_is_reported(module: str, tmp_path: Path) -> None:
+def test_any_exception_while_importing_pyverbs_is_reported_with_its_message(module: str, tmp_path: Path) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / f"pyverbs/{module}.py").write_text("raise ValueError('Context size changed')")

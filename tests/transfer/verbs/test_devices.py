@@ -13,7 +13,7 @@ from kvferry.transfer.verbs.gid import choose_gid, ports_toward
 from tests.transfer.verbs.rdma_machine import ADDRESSES, NETWORKS, add_device, write
 
 
-def test_host_without_a_device_has_no_ports(tmp_path: Path) -> None:
+def test_port_discovery_finds_nothing_and_port_selection_fails_on_a_host_without_a_verbs_device(tmp_path: Path) -> None:
     assert discover(tmp_path) == ()
     with pytest.raises(ConfigError, match="there is no RDMA device"):
         ports_toward((), ip_address("10.0.1.2"), None)

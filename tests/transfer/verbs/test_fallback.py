@@ -234,7 +234,7 @@ def test_device_that_fails_to_allocate_memory_windows_works_only_with_region_pro
 
 
 @pytest.mark.parametrize(("partition", "index"), [({"pkey": 0x12}, 2), ({"pkey": 0x8012}, 2), ({"pkey_index": 1}, 1), ({}, 0)])
-def test_settings_reach_the_queue_pair(verbs, tmp_path, partition, index):
+def test_configured_pkey_traffic_class_mtu_and_retry_settings_are_applied_to_the_queue_pair(verbs, tmp_path, partition, index):
     add_device(tmp_path, "ib0", {0: ("fe80::a:1", "IB/RoCE v1", "")}, link_layer="InfiniBand")
     verbs.context.query_port.return_value = SimpleNamespace(lid=9, active_mtu=5, pkey_tbl_len=4)
     verbs.context.query_pkey = lambda _, at: socket.htons([0x7FFF, 0x0012, 0x8012, 0][at])

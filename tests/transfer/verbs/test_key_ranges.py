@@ -46,7 +46,7 @@ def test_memory_windows_of_evenly_spaced_pages_fit_the_mlx5_limit():
     assert_writable(plan(offsets, PAGE, 256), offsets, PAGE)
 
 
-def test_writes_may_span_the_memory_windows_of_one_long_range():
+def test_long_range_split_over_several_memory_windows_is_writable_across_their_boundaries():
     assert_writable(plan([1], 7 * GIB, 256), np.arange(1, 7 * GIB - (1 << 20), 300_000), 1 << 20)
 
 

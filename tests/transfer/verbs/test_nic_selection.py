@@ -120,7 +120,7 @@ def accept(ports, peer, **options):
     return str(choose_inbound(ports, peer, "", options.pop("loads", {}), **options)[0])
 
 
-def test_target_matches_the_link_layer_even_for_a_peer_of_an_earlier_release(host):
+def test_target_chooses_a_port_with_the_peers_link_layer_even_if_the_peer_runs_an_earlier_release(host):
     fields = ("qp_number", "packet_sequence", "gid", "lid", "mtu", "reads")
     for peer, expected in ((IB_PEER, FAST), (ROCE_PEER, [SLOW])):
         assert read_queue(asdict(peer)) == peer

@@ -47,7 +47,7 @@ def test_batch_is_reported_as_arrived_once_when_its_last_missing_slice_is_receiv
         assert arrivals.landed(command) == (100 if len(landed) == 10 else None)
 
 
-def test_a_refused_batch_never_arrives() -> None:
+def test_write_batch_is_not_reported_as_arrived_if_one_of_its_slices_was_refused() -> None:
     arrivals = Arrivals()
     assert arrivals.begin(a_slice(1, 0, 2)) is None
     assert arrivals.begin(a_slice(1, 1, 2)) is None
