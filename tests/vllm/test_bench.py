@@ -55,7 +55,7 @@ async def test_vllm_benchmark_measures_every_deployment_setup(tmp_path: Path) ->
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-def test_stores_serve_what_the_engine_has_evicted(tmp_path: Path) -> None:
+def test_reuse_benchmark_shows_a_higher_hit_ratio_and_unchanged_output_with_each_kv_store(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     flags = [f"--model={model}", "--against=kvferry,offloading", "--turns=4", "--system-tokens=64", "--vllm-args=--enforce-eager"]
     environment = {name: value for name, value in (os.environ | ENVIRONMENT).items() if name != "VLLM_CPU_KVCACHE_SPACE"}

@@ -125,7 +125,9 @@ async def test_stream_resumes_after_unversioned_weight_updates_only_if_the_tenso
     assert await resume(training.new, LETTERS, cut_after_first_output(whole)) == list_tokens(whole)
 
 
-async def test_unidentified_weights_match_only_themselves(training, tmp_path):
+async def test_stream_on_weights_of_unknown_identity_resumes_only_on_the_same_instance_until_they_change_again(
+    training, tmp_path
+):
     with edited_copy(training.model, tmp_path / "edited") as tensors:
         tensors["model.norm.weight"] *= 2
     file = str(tmp_path / "edited/model.safetensors")
@@ -157,7 +159,7 @@ async def test_weight_identity_survives_sleep_and_wake_up(pair):
 
 
 @pytest.mark.parametrize("keeps_kv", [True, False])
-async def test_resume_record_names_the_weights_of_each_step(training, keeps_kv):
+async def test_resume_record_lists_both_weight_versions_if_the_weights_change_during_a_stream(training, keeps_kv):
     async with generating(training.old, 2):
         recording = asyncio.create_task(record(training.old, build_case(TEXT, 60, **FEW_LETTERS)))
     await training.old.post(f"/pause?mode=keep&clear_cache={not keeps_kv}")
@@ -170,7 +172,7 @@ async def test_resume_record_names_the_weights_of_each_step(training, keeps_kv):
 
 
 @pytest.mark.parametrize("change", ["none", "replaced", "in place", "unloaded"])
-async def test_stream_finishes_with_the_adapter_that_it_had(pair, tmp_path, change):
+async def test_stream_keeps_its_original_lora_weights_and_migrates_only_if_the_adapter_is_unchanged(pair, tmp_path, change):
     name = secrets.token_hex(4)
     case = build_case(TEXT, 10, model=name, **FEW_LETTERS)
 

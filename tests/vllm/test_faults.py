@@ -19,7 +19,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
 @pytest.mark.parametrize(("role", "is_staged"), [("kv_producer", True), ("kv_both", False)])
-async def test_cache_is_staged_if_vllm_would_reuse_blocks_too_early(tmp_path: Path, role: str, is_staged: bool) -> None:
+async def test_pipeline_parallel_kv_producer_stages_its_kv_instead_of_moving_its_cache_into_the_sidecars_arena(
+    tmp_path: Path, role: str, is_staged: bool
+) -> None:
     """With several steps in flight, vLLM defers freeing blocks only on an engine that consumes KV."""
     model = tiny_llama(tmp_path / "model", head_dim=32)
     overrides = {"pipeline_parallel_size": 2}

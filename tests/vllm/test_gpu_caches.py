@@ -276,7 +276,7 @@ def test_requested_block_major_cache_keeps_fingerprints_and_stored_data(allocate
             assert theirs.format.layout.layers == 1 or theirs.format.layout.order[0] is Axis.BLOCK, config
 
 
-def test_cache_stays_layer_major_where_block_major_would_fail(allocated):
+def test_kv_cache_stays_layer_major_if_the_backend_or_connector_settings_rule_out_block_major(allocated):
     assert allocated[Config()].layouts == dict.fromkeys(("backend", "max_tp_size", "MultiConnector", "kernel blocks"), "LBHNC")
 
 

@@ -75,7 +75,7 @@ async def test_first_token_comes_from_the_prefill_instance(fleet):
 
 
 @pytest.mark.parametrize("length", [1, 31, 32, 33, 700])
-async def test_handoff_transfers_whole_prompt(fleet, length):
+async def test_handoff_transfers_every_block_of_the_prompt_including_a_partly_filled_last_one(fleet, length):
     prompts = make_prompts(length, length=length)
     async with fleet.decode.counts(received=3, lost=0):
         assert await fleet.router.generate(prompts) == expected_tokens(fleet.old, prompts)
@@ -117,7 +117,7 @@ async def test_reload_weights_drops_stored_kv_and_resumes_sharing(fleet):
     await assert_shares_kv(fleet, fleet.new, prompts)
 
 
-async def test_streamed_update_drops_stored_kv_and_resumes_sharing(fleet):
+async def test_streamed_weight_update_invalidates_stored_kv_and_kv_of_the_new_weights_is_shared(fleet):
     prompts = make_prompts("stream")
     await assert_shares_kv(fleet, fleet.old, prompts)
     await fleet.prefill.stream_weights(fleet.old)  # an update that the decode instance misses

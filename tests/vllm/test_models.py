@@ -51,7 +51,9 @@ async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_mod
     ],
 )
 @pytest.mark.healthy_fleet
-async def test_staging_on_the_emulated_device_hands_off_both_ways(deployment, tmp_path, make_model, prefill_flags, decode_flags):
+async def test_host_staged_handoffs_work_in_both_directions_on_an_emulated_gpu(
+    deployment, tmp_path, make_model, prefill_flags, decode_flags
+):
     deployment.connector = AS_ON_GPU
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))

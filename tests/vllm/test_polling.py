@@ -22,7 +22,7 @@ async def count_steps(route, prompts, expected):
     return min(record["num_steps"] for record in route.read_records() if record["batch"] > 1)
 
 
-async def test_finished_load_is_noticed_as_quickly_as_with_nixl_alone(tmp_path):
+async def test_decode_starts_a_request_one_step_after_its_kv_arrives_with_kvferry_as_with_nixl(tmp_path):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     prompts = make_prompts("polling", count=5, length=100)
     expected = expected_tokens(model, prompts)

@@ -232,7 +232,7 @@ async def restart(url):
     await ready([url])
 
 
-async def test_polls_that_the_engine_never_answers_do_not_block_shutdown(fleet):
+async def test_api_server_shuts_down_although_status_requests_to_its_frozen_engine_core_are_pending(fleet):
     url = fleet.decode[0]
     [server] = children(get_pid(url))
     [core] = [each for each in children(server) if "EngineCore" in str(command_line(each))]

@@ -289,7 +289,7 @@ async def test_rollout_to_other_weights_moves_requests_only_between_old_instance
     assert effects["moved"] >= 1, "the drain has met running requests, and the other old instance has taken them"
 
 
-async def test_rollout_to_other_settings_moves_requests_with_their_kv(fleet):
+async def test_rollout_that_changes_engine_settings_migrates_running_requests_with_their_kv(fleet):
     effects = await roll_out(fleet, replace(fleet.release, settings=1 - fleet.release.settings))
     assert effects["received"] >= effects["moved"] >= 2, effects
     assert effects["received by new"] >= 1, effects
