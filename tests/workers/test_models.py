@@ -58,7 +58,7 @@ def test_loaded_model_reports_its_geometry(tmp_path: Path, build: Callable[..., 
     assert "model.layers.3.self_attn.k_proj.weight" not in shapes
 
 
-def test_context_ends_where_rope_scaling_would_change_earlier_positions(tmp_path: Path) -> None:
+def test_context_length_of_a_longrope_model_is_limited_to_its_original_max_position_embeddings(tmp_path: Path) -> None:
     """transformers then rotates all of it by other factors, which chunks and stored blocks would not have."""
     factors = {name: [float(each)] * 8 for name, each in (("short_factor", 1), ("long_factor", 4))}
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 128, **factors}
@@ -96,7 +96,9 @@ def test_tiny_models_with_the_same_seed_have_the_same_weights(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
-def test_dtype_threads_and_attention_are_as_requested(tiny_directory: Path, dtype: torch.dtype) -> None:
+def test_model_loads_with_the_requested_dtype_thread_count_and_attention_implementation(
+    tiny_directory: Path, dtype: torch.dtype
+) -> None:
     before = torch.get_num_threads()
     try:
         loaded = load_model(tiny_directory, dtype, "eager", threads=2)

@@ -106,7 +106,7 @@ def test_every_bit_of_a_kv_row_affects_its_digest():
 
 
 @pytest.mark.parametrize("rank", range(8))
-def test_each_replica_of_a_head_is_checked(rank):
+def test_audit_locates_corruption_on_any_rank_that_holds_a_replica_of_a_kv_head(rank):
     damaged = draw(0)
     damaged[1::2, 40, :, 12] ^= 1
     page = compare_copy(load(draw(0), 0, 100, tp=4, pp=2, by_rank={rank: damaged}), [collect(draw(0))]).first
@@ -157,7 +157,7 @@ def test_malformed_digests_are_refused(change):
         Digests.decode(collect(draw(0)).digests[0].encode() | change)
 
 
-def test_audit_reads_a_bounded_amount_per_engine_step_and_never_waits(monkeypatch):
+def test_audit_reads_a_bounded_amount_of_kv_per_engine_step_and_does_not_wait_for_device_copies(monkeypatch):
     monkeypatch.setattr(jobs.Download, "is_ready", False)
     layer = describe_layer(0, np.zeros((8192, 1, 512), np.uint8))
     counts = []

@@ -151,7 +151,7 @@ def test_mismatched_weights_are_reported_and_leave_the_tensors_unchanged(connect
     assert_equal(state, make_state(0))
 
 
-def test_byte_stream_reads_and_writes_across_scattered_blocks():
+def test_weight_bytes_round_trip_through_non_contiguous_pool_blocks():
     memory = np.zeros((5, 1 << 20), np.uint8)
     data = np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
     stream = BlockStream(memory.ravel(), [4, 1, 2, 0], 1 << 20)

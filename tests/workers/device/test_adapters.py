@@ -172,7 +172,7 @@ def test_doctor_checks_and_times_each_copy_method_at_real_page_sizes(monkeypatch
     assert all("GB/s" in row.why for row in rows if not row.prevents_serving)
 
 
-def test_doctor_passes_exactly_if_there_is_an_accelerator():
+def test_doctor_gpu_checks_pass_if_and_only_if_the_host_has_an_accelerator():
     rows = gpu.examine()
     assert all(row.state is CheckState.OK for row in rows if row.needed) == torch.accelerator.is_available()
 

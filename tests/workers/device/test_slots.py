@@ -66,7 +66,7 @@ def test_lease_above_a_quarter_of_the_pool_is_refused():
         SlotTable(11).request(Purpose.SEND, 3)
 
 
-def test_prefill_rank_refuses_loads_only_until_receive_slots_are_free_again():
+def test_prefill_rank_refuses_an_incoming_kv_load_while_prefetches_hold_its_staging_slots():
     layout = Layout(1, 2, 1, 2, DType.FLOAT16, 4, 8)
     memory = StagedMemory(Copier(HostDevice()), [], layout)
     outbox = Outbox(pytest.fail)

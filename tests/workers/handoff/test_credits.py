@@ -40,7 +40,7 @@ def test_all_available_blocks_are_requested_at_once_if_their_staging_slots_are_f
     assert [credit.sources[0][1].segment_blocks for credit in taken] == [4 * (size > 4) for size in sizes]
 
 
-def test_each_request_states_the_segment_count_for_older_senders_and_redundant_senders_get_one_request():
+def test_kv_requests_carry_the_segment_count_and_a_sender_whose_kv_is_not_needed_gets_only_one_request():
     request = Request("r", num_blocks=9, num_missing=(3, 6))
     plan = BlockCredits(range(9), (("a:1", request), ("b:1", Request("r", is_redundant=True))), 4)
     calls = [[(address, each.number, each.num_segments) for address, each in credit.sources] for credit in take_all(plan, None)]

@@ -42,7 +42,7 @@ def test_stored_keys_follow_the_documented_format(open_mooncake, start_sidecar):
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((head[:8] + scope[:4] + head[12:],)), "store0") == 1
 
 
-def test_lookups_accept_exist_options(open_mooncake):
+def test_is_exist_and_batch_is_exist_accept_mooncakes_options_argument(open_mooncake):
     from kvferry.workers.mooncake.overlay.mooncake.store import ExistOptions
 
     options = ExistOptions()

@@ -345,7 +345,7 @@ def test_decode_of_an_inconsistent_request_is_refused_and_its_blocks_freed(llama
     assert rig.blocks.free == rig.layout.blocks
 
 
-def test_a_second_sequence_of_the_same_owner_is_refused_and_takes_nothing_from_the_first(llama: Pair) -> None:
+def test_prefill_with_a_duplicate_request_id_is_refused_and_the_first_keeps_its_blocks(llama: Pair) -> None:
     rig = Rig(llama.paged)
     first = rig.prefill("a", [1, 2, 3], LONG)
     second = rig.prefill("a", [1, 2, 3], LONG)

@@ -58,7 +58,7 @@ def test_writes_to_the_arena_are_visible_without_a_copy() -> None:
 
 
 @pytest.mark.parametrize("order", [HND, FUSED, CROSS_LAYER])
-def test_pools_of_another_order_are_refused(order: tuple[Axis, ...]) -> None:
+def test_kv_cache_refuses_a_pool_with_an_unsupported_axis_order(order: tuple[Axis, ...]) -> None:
     layout = Layout(1, 2, 1, 2, DType.FLOAT64, 2, 2, order)
     with pytest.raises(LayoutMismatchError) as caught:
         KvCache(layout, np.zeros(layout.pool_bytes, np.uint8))

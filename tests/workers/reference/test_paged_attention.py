@@ -95,7 +95,9 @@ def test_unsupported_models_are_refused(config: PretrainedConfig, why: str) -> N
     ("change", "why"),
     [({"layers": 3}, "of 3 layers"), ({"kv_heads": 1}, "layer 0 has query"), ({"head_dim": 16}, "layer 0 has query")],
 )
-def test_wrong_model_description_is_refused(change: dict[str, int], why: str) -> None:
+def test_model_whose_attention_differs_from_its_declared_layer_and_head_geometry_is_refused(
+    change: dict[str, int], why: str
+) -> None:
     with pytest.raises(ModelFilesError, match=why):
         check_supported(loaded(LlamaConfig(**_SHAPE), change=change))
 

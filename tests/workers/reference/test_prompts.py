@@ -27,7 +27,7 @@ def test_keys_of_a_remembered_prompt_are_computed_for_the_requested_namespace() 
     assert set(prompts.keys(wanted(R1))).isdisjoint(prompts.keys(wanted(R1, "a")))
 
 
-def test_oldest_prompts_are_forgotten_and_probes_are_never_recorded() -> None:
+def test_workers_prompt_history_drops_the_oldest_prompts_and_omits_probe_requests() -> None:
     prompts = Prompts(most_tokens=5)
     prompts.remember(R1, (1, 2, 3))
     prompts.remember(R1, (1, 2, 3))

@@ -30,7 +30,9 @@ from tests.kvstore.daemon.replication.test_peer_reads import daemons
 from tests.support.tiny_models import tiny_llama
 
 
-async def test_step_ends_before_the_sidecar_reclaims_the_blocks(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopping_worker_finishes_its_engine_step_before_it_detaches_from_the_sidecar(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The step goes on only once either has happened: the engine is told to end, or the worker has left."""
     begun = threading.Event()
     go = threading.Event()

@@ -92,7 +92,7 @@ async def reason_in_secret(scope, receive, send):
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
-async def test_hidden_tokens_are_recorded_only_by_a_router_that_opts_in_and_never_reach_the_client(is_accepted):
+async def test_tokens_without_visible_output_are_sent_only_to_a_router_that_opts_in_and_never_to_the_client(is_accepted):
     trail = Trail("a")
     transport = httpx.ASGITransport(ResumeMiddleware(reason_in_secret, Adapter()))
     headers = {name: value for name, value in trail.get_headers().items() if is_accepted or name == ACTION_HEADER}

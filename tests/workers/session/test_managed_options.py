@@ -82,7 +82,7 @@ def test_password_in_a_setting_causes_a_warning_that_does_not_print_it(caplog):
         ({"disk_dir": False}, "takes a value"),
     ],
 )
-def test_invalid_setting_is_refused(value, why):
+def test_sidecar_setting_with_a_wrong_type_or_an_unknown_option_is_refused(value, why):
     with pytest.raises(ConfigError, match=why):
         settings_of({"sidecar": value})
 

@@ -60,7 +60,7 @@ def test_mla_layout_has_one_tensor_instead_of_keys_and_values() -> None:
     assert (layout.tensors, layout.heads, layout.head_dim) == (1, 1, 576)
 
 
-def test_cache_that_no_layout_describes_is_refused() -> None:
+def test_kv_cache_whose_layers_have_inconsistent_strides_or_shapes_is_refused() -> None:
     known = views(2, (3, 2, 4, 8), blocks_outermost=False)
     with pytest.raises(LayoutMismatchError, match="strides"):
         layout_of([[replace(known[0], strides=(256, 32, 64, 4)), known[1]]], DType.FLOAT32)

@@ -117,7 +117,7 @@ def test_request_for_kv_that_the_rank_lacks_is_refused(change):
         source.packer.pack([replace(piece, **change)], source.tables)
 
 
-def test_descriptions_of_packed_kv_survive_serialization():
+def test_handoff_request_keeps_its_list_of_packed_kv_pieces_through_serialization():
     [example] = [value for kind in kinds() if isinstance(value := kind.read(kind.example), HandOver)]
     request = replace(example, pieces=(Piece(*range(1, 8)), Piece(*range(7))))
     assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request
@@ -133,7 +133,7 @@ def test_prefill_instances_sharding_reaches_a_concurrently_dispatched_decode_req
 
 
 @pytest.mark.parametrize("change", [{"tp_size": 4}, {"dcp_size": 0}, {"dcp_size": 3}, {"stages": [1]}, {"stages": "0"}], ids=str)
-def test_an_invalid_sharding_is_refused(change):
+def test_transfer_params_with_an_invalid_remote_sharding_are_refused(change):
     params = build_response_params(Source("engine", ("host:1",) * 2, "r", sharding=Sharding(2, stages=(0,))), [])
     params["remote_sharding"] |= change
     with pytest.raises(InvalidRequestError, match="remote_sharding"):

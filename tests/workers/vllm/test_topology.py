@@ -58,7 +58,7 @@ def test_transfer_params_carry_pipeline_size_and_data_parallel_rank():
 
 
 @pytest.mark.parametrize("wrong", [{"tp_size": 3}, {"tp_size": -2}, {"remote_dp_rank": -1}, {"remote_dp_rank": "0"}])
-def test_invalid_topology_params_are_rejected(wrong):
+def test_transfer_params_with_an_invalid_tp_size_or_dp_rank_are_rejected(wrong):
     with pytest.raises(InvalidRequestError, match=next(iter(wrong))):
         source_of(build_response_params(SOURCE, []) | wrong)
 

@@ -195,7 +195,7 @@ def test_unusable_direct_transport_falls_back_to_staging_with_auto_and_fails_if_
         rig.source.wait(address, "r")
 
 
-def test_required_rdma_is_refused_when_the_cache_is_registered(rig):
+def test_requiring_direct_rdma_fails_at_registration_for_a_cache_in_host_memory(rig):
     with pytest.raises(errors.ConfigError, match="host memory"):
         rig.add_receiver("rdma")
 

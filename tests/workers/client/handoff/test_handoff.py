@@ -53,7 +53,7 @@ def test_early_kv_chunks_are_transferred_before_the_last_is_written(connect, sta
     assert (report.path.value, report.bytes) == (path, 3 * BLOCK_BYTES)
 
 
-def test_layers_may_be_written_from_different_blocks(pair, target):
+def test_sender_may_use_different_source_block_ids_for_each_layer(pair, target):
     sender, receiver = pair
     outgoing = sender.send("r", 2)
     for layer in range(3):

@@ -65,7 +65,7 @@ def test_daemon_refuses_a_ready_fd_that_it_cannot_write(ready_fd, tmp_path):
     assert f"--ready-fd {ready_fd} is not open for writing" in ran.stderr
 
 
-def test_missing_sidecar_is_named(tmp_path):
+def test_error_for_a_missing_sidecar_names_the_socket_directory(tmp_path):
     with kvferry.Client(SPEC, tmp_path, timeout=2) as client, pytest.raises(errors.PeerUnavailableError, match=str(tmp_path)):
         client.lookup([1])
 

@@ -273,7 +273,7 @@ def test_put_is_saved_synchronously_if_another_rank_may_hold_a_version_older_tha
         assert len(synced) == 1
 
 
-def test_put_is_not_counted_as_applied_to_disk_while_the_old_value_is_being_read(join, connect):
+def test_overwrite_of_a_value_stays_pending_on_disk_until_readers_release_the_old_version(join, connect):
     sidecar = join("a")
     holder = connect(None, sidecar, **SMALL)
     holder.put_value("key", OLD)

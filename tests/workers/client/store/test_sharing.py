@@ -26,7 +26,7 @@ def list_pools(socket_dir):
     return sorted(path.name for path in socket_dir.glob("store*"))
 
 
-def test_each_head_is_stored_once(connect, start_sidecar):
+def test_kv_head_replicated_on_several_tp_ranks_is_stored_once(connect, start_sidecar):
     sidecar = start_sidecar()
     ranks = [connect(replace(SPEC, heads=2, tp_rank=rank, tp_size=4), sidecar, ranks_per_sidecar=4) for rank in range(4)]
     ranks[1].put(TOKENS, KV[:, :, :, :1])

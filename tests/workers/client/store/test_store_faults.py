@@ -135,7 +135,7 @@ def test_frozen_client_never_touches_another_tenants_blocks(
 
 
 @pytest.mark.slow
-def test_pool_keeps_its_format_until_a_frozen_client_is_gone(connect, start_sidecar, freeze):
+def test_client_of_another_model_cannot_take_over_the_pool_until_a_frozen_client_has_exited(connect, start_sidecar, freeze):
     sidecar = start_sidecar(store_bytes=64 * BLOCK)
     frozen = freeze(sidecar, 1, "put_blocks")
     wait_for_end_of_session(sidecar)
@@ -185,7 +185,7 @@ def test_value_replaced_while_the_disk_opens_never_returns_its_old_version(conne
     assert read_from_disk(client) in (b"new", None)
 
 
-def test_value_on_a_failed_drive_is_not_replaced_but_others_are(connect, stored_value, monkeypatch):
+def test_put_fails_only_for_keys_whose_old_value_may_be_on_a_failed_drive(connect, stored_value, monkeypatch):
     def fail(*_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -252,7 +252,9 @@ def test_concurrent_gets_of_values_do_not_wait_for_each_other(connect, start_sid
 
 
 @pytest.mark.parametrize(("tier", "is_read_first"), [("disk", True), ("disk", False), ("objects", True)])
-def test_one_put_heals_a_damaged_prefix(connect, start_sidecar, tmp_path, tier, is_read_first):
+def test_putting_a_prefix_again_repairs_its_corrupt_copy_on_disk_or_in_the_object_store(
+    connect, start_sidecar, tmp_path, tier, is_read_first
+):
     folder = tmp_path / "tier"
     chain = make_chain("prefix", 64 if tier == "disk" else 256)
     flags = {"disk_dir": folder, "disk_bytes": "1MiB"} if tier == "disk" else {"object_url": f"file://{folder}"}
@@ -273,7 +275,7 @@ def test_one_put_heals_a_damaged_prefix(connect, start_sidecar, tmp_path, tier, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", [pytest.param("through", marks=pytest.mark.extended), "back"])
-def test_closing_an_embedded_sidecar_writes_its_blocks(tmp_path, policy):
+def test_closing_an_embedded_sidecar_flushes_its_blocks_and_values_to_disk(tmp_path, policy):
     options = {"store_bytes": "16MiB", "disk_dir": tmp_path, "disk_bytes": "16MiB", "disk_write": policy}
     chain = make_chain("prefix", 2000)
     with kvferry.Client(SPEC, sidecar=options) as client:

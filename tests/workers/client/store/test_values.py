@@ -195,7 +195,7 @@ def test_disk_keeps_the_latest_values_across_a_restart(connect, start_sidecar, t
     assert client.get_values(["kept", "replaced", "deleted", "deleted later"]) == [make(2 * BLOCK), make(BLOCK, 9), None, None]
 
 
-def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start_sidecar, monkeypatch):
+def test_value_overwritten_on_a_peer_is_read_whole_without_blocks_of_the_older_local_version(connect, start_sidecar, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
     sidecar = start_sidecar()
     near, far = (connect(None, sidecar, local_rank=rank, **SMALL) for rank in range(2))  # two pools with one directory
@@ -208,7 +208,7 @@ def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start
     assert (near.get_value("both"), far.get_value("both")) == (None, None)
 
 
-def test_stored_format_matches_the_specification(connect, start_sidecar):
+def test_stored_bytes_and_block_keys_of_a_value_match_the_documented_format(connect, start_sidecar):
     """Follows the specification in docs/reference/compatibility.md."""
     sidecar = start_sidecar()
     value = make(BLOCK)

@@ -299,7 +299,7 @@ def test_an_idle_source_is_dropped_and_connects_again(rank, source, monkeypatch)
         assert not rank.reader._sources
 
 
-def test_a_closed_reader_refuses_reads(rank, source):
+def test_read_on_a_closed_nixl_reader_fails_as_cancelled(rank, source):
     rank.reader.close()
     assert isinstance(rank.read(source).result(0), CancelledByCallerError)
 

@@ -82,7 +82,7 @@ def test_stale_weight_status_of_a_rank_is_visible_only_to_its_own_server(tmp_pat
         assert WeightStatus(str(tmp_path), 2).explain("a") is None
 
 
-def test_hashed_tensors_no_longer_share_memory_with_their_file():
+def test_hashed_lora_tensors_are_copied_so_that_changes_to_their_mapped_file_do_not_affect_them():
     loaded = Loaded()
     mapped = loaded.embedding_layers["embed_tokens.lora_A"]
     label(loaded=loaded)

@@ -25,7 +25,7 @@ async def core(monkeypatch):
     return core
 
 
-async def test_slow_call_returns_its_result(core):
+async def test_api_server_receives_the_result_of_a_slow_engine_core_call(core):
     asyncio.get_running_loop().call_later(0.02, core.result.set_result, b"changes")
     assert await core._call_utility_async("kvferry_read_cache", engine=0) == b"changes"
 

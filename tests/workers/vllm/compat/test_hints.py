@@ -35,7 +35,7 @@ def test_retain_and_release_hints_set_the_retention_time():
 
 
 @pytest.mark.parametrize("value", ["60", True, -1, -(10**400), math.nan, [1], {"a": 1}])
-def test_malformed_hints_are_ignored(value):
+def test_malformed_retention_hints_are_ignored(value):
     assert read({"retention_seconds": value}, kv_hints=build_hints(build_action(ttl_s=value))) == 0
     assert read(value, kv_hints=value) == read(kv_hints=build_hints(value)) == 0
 

@@ -76,7 +76,7 @@ def test_identity_after_a_partial_update_depends_on_the_unchanged_weights():
     assert after(A, {Q: "0"}, {Q: "1"}, patched=True) != after(A, {Q: "1"}, patched=True)
 
 
-def test_engine_identity_covers_every_rank():
+def test_engines_weight_identity_waits_for_every_rank_and_is_unknown_if_that_of_one_rank_is():
     weights = EngineWeights()
     weights.update([WeightReport(0, A), WeightReport(1, A)])
     assert weights.identity == A
@@ -116,7 +116,7 @@ def fingerprint_with(backend="FLASH_ATTN", **cache):
     return build_fingerprint(Fingerprint("m", "r", "float16"), engine, layout, [attention_layer(backend)])
 
 
-def test_fingerprint_names_cache_dtype_and_backend_only_when_bytes_differ():
+def test_cache_dtype_and_attention_backend_change_the_fingerprint_only_if_they_change_the_kv_bytes():
     assert fingerprint_with().dtype == "float16, vLLM's, plain, 16 tokens a block"
     assert fingerprint_with("FLASHINFER", cache_dtype="float16") == fingerprint_with()
     others = [fingerprint_with(cache_dtype=dtype) for dtype in ("bfloat16", "fp8_e4m3", "fp8_e5m2")]

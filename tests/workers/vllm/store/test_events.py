@@ -35,7 +35,7 @@ def listen(heard: set[bytes], changes: tuple[Change, ...]) -> None:
             heard.remove(change.name)
 
 
-def test_events_of_a_prompts_blocks_form_a_parent_chain() -> None:
+def test_kv_event_of_each_stored_block_names_the_previous_block_as_its_parent() -> None:
     assert BLOCKS[0] == StoredBlock(b"A", None, (0, 1, 2), TENANT)
     assert BLOCKS[3] == StoredBlock(b"D", b"C", (9, 10, 11), TENANT)
     assert list_stored_blocks((), (1, 2, 3), 3, TENANT) == (), "nobody wants to know"

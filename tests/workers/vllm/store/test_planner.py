@@ -102,7 +102,7 @@ def test_blocks_are_committed_in_order_after_all_ranks_wrote_them_and_released_a
 
 
 @pytest.mark.parametrize(("event", "written"), [("none", [(2, 3, 4)]), ("reused", [(2,)]), ("reset", []), ("store full", [])])
-def test_only_intact_blocks_of_a_response_are_written(event, written):
+def test_finished_response_stores_only_the_blocks_that_vllm_has_not_reused_or_reset(event, written):
     pool = BlockPool(5)
     for block in pool.blocks[1:4]:
         block.block_hash = block.block_id

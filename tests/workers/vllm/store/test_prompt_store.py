@@ -171,7 +171,7 @@ async def test_stored_response_includes_blocks_that_have_already_left_the_slidin
     assert not engine.pool.num_held
 
 
-async def test_prompt_that_grows_after_its_lookup_stores_the_sliding_window_of_its_original_length(cluster):
+async def test_stored_sliding_window_uses_the_prompt_length_at_lookup_even_if_the_prompt_grows_later(cluster):
     engine = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)]))
     request = make_request(range(SIZE))
     await engine.add(request)
