@@ -4,9 +4,11 @@ import queue
 import threading
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
 from kvferry.workers.vllm.handoff.idle import IdleSteps
 
@@ -102,7 +104,24 @@ def test_worker_queue_readers_block_with_a_short_timeout_while_idle_and_spin_aga
     assert condition.calls.index("spin") == 2
 
 
-def test_idle_hooks_do_not_fail_on_an_unrecognized_vllm_engine_loop():
+def test_idle_waits_are_reported_off_only_for_an_unrecognized_vllm_engine_loop_or_queue(monkeypatch):
+    report_off = mock.Mock()
+    monkeypatch.setattr("kvferry.workers.vllm.compat.polling.report_off", report_off)
+
+    # It is normal to run outside an engine core process, and for a queue from another host to have no spin condition.
     pause_between_steps(lambda: 1.0)
     StepReaders().set_blocking(True)
     WorkerProc(None).step(True)
+    report_off.assert_not_called()
+
+    monkeypatch.delattr(EngineCoreProc, "_process_input_queue")
+    EngineCoreProc(1.0)
+    report_off.assert_called_once_with(OptionalFeature.IDLE_WAITS, mock.ANY)
+    assert "_process_input_queue" in report_off.call_args.args[1]
+
+    report_off.reset_mock()
+    unknown_condition = SimpleNamespace(busy_loop_s=1)
+    WorkerProc(unknown_condition).step(True)
+    report_off.assert_called_once_with(OptionalFeature.IDLE_WAITS, mock.ANY)
+    assert "_spin_condition" in report_off.call_args.args[1]
+    assert vars(unknown_condition) == {"busy_loop_s": 1}
