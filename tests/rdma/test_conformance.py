@@ -29,7 +29,7 @@ def test_rdma_passes_the_transport_suite_between_two_hosts_and_the_handoff_suite
 def test_rdma_passes_the_transport_suite_over_ipv6(hosts: tuple[Host, Host]) -> None:
     """The address family affects how rails connect, carry data and fail, but not how batches are checked."""
     a, b = hosts
-    selection = "rdma and (with_steps or many_extents or note_arrives or closing_a_link or peer_that_is_lost)"
+    selection = "rdma and (with_steps or many_extents or control_message_arrives or closing_a_link or peer_that_is_lost)"
     passes(a.start(sys.executable, *SUITE, "-k", selection, f"--far-host={b.name}=[{b.ipv6}]", TRANSPORTS))
 
 
