@@ -23,7 +23,8 @@ __all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "take_over", 
 
 FIRST_UNCLAIMED = 1 << 48
 _PROCESS_NUMBERS = range(1 << 46, 1 << 47)
-# Lock offsets add this random number to the PID, because processes in different PID namespaces can have the same PID.
+# An engine process marks the arena as in use by locking the byte at its PID plus this random number. The PID alone is not unique,
+# because processes in different PID namespaces can have the same one.
 _SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)
 _FLOCK = struct.Struct("hhqqi4x")  # The fields of ``struct flock``: type, whence, start, length and pid.
 
@@ -46,9 +47,10 @@ def is_locked(fd: int, number: int, count: int = 1) -> bool:
 
 
 def claim(fd: int, membership: int) -> None:
-    """Move a worker's byte lock on the arena to the offset ``membership``, which identifies its engine in a shared pool.
+    """Move the byte lock that tells the sidecar that this worker can still access the arena to the offset ``membership``.
 
-    If that fails, the sidecar goes on watching the provisional lock that it set when it sent the arena.
+    That offset identifies the worker's engine in a shared pool. If the move fails, the lock stays at the offset that the sidecar
+    chose when it sent the arena, which shows only that some worker has access.
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)
@@ -56,9 +58,10 @@ def claim(fd: int, membership: int) -> None:
 
 
 def take_over(fd: int) -> bool:
-    """Lock the whole arena for this process, or return False if another engine process still has such a lock.
+    """Set a file lock that marks this process as the arena's only engine.
 
-    If file locks are not supported, this returns True.
+    Return False if another engine process still holds such a lock, and so may still write to the arena. If file locks are not
+    supported, return True.
     """
     own = _PROCESS_NUMBERS[_SALT + os.getpid()]
     with suppress(OSError):

@@ -68,9 +68,10 @@ _TOO_OLD = "the sidecar is too old to receive into device memory; upgrade it to 
 
 
 class Description(msgspec.Struct, frozen=True):
-    """Tells the sidecar where a worker's KV cache lies in several dma-bufs. Peers may write all but the last dma-buf.
+    """Tells the sidecar where a worker's KV cache lies in several dma-bufs.
 
-    The sidecar addresses the cache as one contiguous pool. A *piece* is a byte range of that pool that lies in one dma-buf.
+    Peers may write all but the last dma-buf, which holds known bytes for testing a transfer path. The sidecar addresses the cache
+    as one contiguous pool. A *piece* is a byte range of that pool that lies in one dma-buf.
 
     Attributes:
         layout: The pool's layout as JSON.

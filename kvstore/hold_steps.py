@@ -28,13 +28,13 @@ class HoldEvent(IntEnum):
     """An event that changes an owner's hold, which is the reference that a request or transfer has on pool blocks."""
 
     ACQUIRED_WITH_DEADLINE = auto()
-    """The owner acquired blocks with a deadline."""
+    """A new owner, such as a transfer, acquired blocks that it will lose at a deadline unless that is extended."""
     ACQUIRED = auto()
     USED = auto()
     """The owner allocated more blocks, or published written blocks in the prefix cache."""
     RENEWED = auto()
     ADOPTED = auto()
-    """The attached worker took over the blocks."""
+    """The engine's worker took over blocks that were reserved for an incoming transfer, so their deadline no longer applies."""
     RELEASED = auto()
     EXPIRED = auto()
     QUARANTINED = auto()

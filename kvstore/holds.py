@@ -33,8 +33,9 @@ class Block:
         stored_at: Time at which the block was published in the prefix cache.
         used_at: Time at which its last holder released the block.
         retained_until: Time until which the block is protected from eviction, or 0.
-        may_be_sampled: False once the key is known to be outside the sample from which hit ratios are predicted.
-        acquired_at: When the block last stopped being evictable, on the adaptive eviction policy's clock, or 0 if it never has.
+        may_be_sampled: False once the key is known not to be among those sampled to predict hit ratios at other pool sizes.
+        acquired_at: When the block was last taken out of the eviction queues, for example by a request, or 0 if it never was. The
+            adaptive eviction policy sets it from its own clock.
     """
 
     id: BlockId
@@ -121,7 +122,7 @@ class Hold:
         self.keys += [None] * len(blocks)
 
     def index_blocks(self) -> dict[BlockId, int]:
-        """Return the index of each block, including the shared ones."""
+        """Map the ID of each block that the owner holds, including those from the prefix cache, to its index in ``blocks``."""
         return dict(zip(self.blocks, count()))
 
     def parent(self, place: int) -> BlockKey | None:

@@ -60,7 +60,10 @@ class Progress:
 
     @contextmanager
     def watch_thread(self, activity: object, text: str) -> Iterator[None]:
-        """Report progress while the calling thread uses CPU time, which is all that a long system call reveals."""
+        """Report progress on ``activity`` from a helper thread, for as long as the calling thread keeps using CPU time.
+
+        Use this around a long system call, which cannot report its own progress.
+        """
         clock = time.pthread_getcpuclockid(threading.get_ident())
         ended = threading.Event()
 
@@ -89,4 +92,5 @@ def extend_wait(socket_dir: Path, seconds: float) -> float:
         idle_seconds = time.time() - (resolve_socket_dir(socket_dir) / PROGRESS_FILE).stat().st_mtime
     except OSError:
         return 0.0
-    return max(0.0, seconds - abs(idle_seconds))  # Use the absolute value, because the wall clock may have been set back.
+    # The idle time is negative if the wall clock was set back. Its absolute value keeps that from prolonging the wait.
+    return max(0.0, seconds - abs(idle_seconds))

@@ -128,8 +128,9 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # Clean up the key sets (tags) that had block entries at the previous report, and that belong to no node in the table that
-        # was just read. Waiting for that newer table keeps a node that has just joined from being mistaken for one that has left.
+        # Delete the block entries of nodes that have left. Entries name their node by an ID (tag), and a tag is orphaned if the
+        # previous report found it in use but the table of live nodes that was just read lacks it. The table must be the newer of
+        # the two, or a node that has just joined would seem to have left.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():
@@ -168,16 +169,16 @@ class RedisDirectory:
         if update is not None:
             version, listed = update
             tags = dict(zip(listed[1::2], listed[::2], strict=True))
-        # Set the cached table of node IDs even if Redis reported no change, because a concurrent call may have replaced it with
-        # an older one in the meantime.
+        # Store the table that maps IDs (tags) to nodes even if Redis reported it unchanged. During the await above, a concurrent
+        # call may have overwritten self._tags with an older version.
         self._tags_version = version
         self._tags = tags
         return results
 
     async def _run(self, *scripts: Script) -> list[Any]:
-        """Run scripts in Redis, and raise if its data has another format version.
+        """Run Lua scripts in Redis, and raise VersionMismatchError if a newer kvferry release has written the directory.
 
-        The first script must start with the Lua prelude ``PRUNE``, which checks that version.
+        The first script must start with the Lua code in ``PRUNE``, which checks the data's format version.
         """
         results = await self._link.run(scripts)
         if isinstance(results[0], int):

@@ -39,8 +39,9 @@ HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 HEADER_BYTES = _HEADER.size
-# The fields of a value's header that order its puts: magic, timestamp, the value's key at the default block size (alias), and
-# whether it is immutable. Earlier kvferry releases leave the last three zero, and ignore them.
+# The header fields that decide which of two copies of a client's value is newer. After the magic bytes come the put's timestamp,
+# an alias key that identifies the value in pools of any block size, and whether the value is immutable. Earlier kvferry releases
+# write zeros for these three, and ignore them.
 _VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32

@@ -18,8 +18,8 @@ from kvferry.types import BlockId, NodeAddress
 # One step reads at most this many keys from each source: the pool's change log, the disk's change log and the scan of the disk.
 # Each such batch takes about 1.5 ms.
 _KEYS_PER_STEP = 512
-# After a change log has overflowed, keys are rechecked in case their eviction was missed. Each step rechecks this many keys that
-# the directory knows, and as many that it does not know yet.
+# If a change log overflows, evictions may have been missed, so the node checks whether it still stores its keys. Each step checks
+# this many keys that it has reported to the directory, and as many that it has not reported yet.
 _ROTATED_KEYS = _KEYS_PER_STEP // 2
 
 
@@ -46,7 +46,8 @@ class Contents:
         self._pool_position = -1
         self._disk_position = -1
         self._listing: Iterator[list[BlockKey]] | None = None
-        # How many of the inventory's keys must still be checked for removals that were missed when a journal overflowed.
+        # The number of keys for which the node must still check that it stores their blocks, because a change log overflowed and
+        # may have dropped their evictions.
         self._num_doubtful = 0
 
     @property
@@ -65,9 +66,10 @@ class Contents:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the node's keys are being rechecked, because a change log overflowed and evictions may have been missed.
+        """Whether the node is checking which of its keys it still stores, because a change log overflowed and lost events.
 
-        Send no report to the directory meanwhile: it moves keys between the queues being checked, so some could be skipped.
+        Send no report to the directory meanwhile. The check walks the queues of unreported and reported keys, and could skip a
+        key that a report moves from one to the other.
         """
         return self._num_doubtful > 0
 

@@ -55,18 +55,20 @@ class Inventory:
             self.update(event.key, is_stored=isinstance(event, Stored))
 
     def update(self, key: BlockKey, *, is_stored: bool) -> None:
-        """Record whether the node has a block now."""
+        """Record whether the node now stores a block, and queue a report of that unless the directory already knows it."""
         (self._removed if is_stored else self._unreported).pop(key)
         if is_stored != (key in self._reported):
             (self._unreported if is_stored else self._removed).put(key)
         elif is_stored:
-            # Add a reported key again, because it takes less memory if its block has reached the disk in the meantime.
+            # The key is already in the set of reported keys. If its block has reached the disk since, adding it again saves
+            # memory: the set replaces its copy of the key with a one-byte flag on the block's disk slot.
             self._reported.add(key)
 
     def rotate(self, max_keys: int) -> list[BlockKey]:
-        """Return the next keys to check for missed evictions, and move them to the back of their queues.
+        """Return the next keys for which the caller should check that the node still stores their blocks.
 
-        They are the oldest unreported keys, and the oldest reported ones that are not on disk.
+        The result has up to ``max_keys`` keys that the directory does not know yet, and as many that it knows and that are not on
+        disk. They move to the back of their queues, so that repeated calls cycle through all such keys.
         """
         found = []
         for keys in (self._unreported, self._reported.unmarked):
@@ -76,9 +78,10 @@ class Inventory:
         return found
 
     def report(self) -> InventoryReport:
-        """Return the next batch of unreported changes, oldest first. An empty report still requests the directory's digest.
+        """Return the next batch of stored and removed block keys to send to the directory, oldest first.
 
-        Removals take priority, so that they make room in a full directory.
+        Removals take priority, so that they make room in a full directory. Even an empty report is useful, because the directory
+        responds with a digest of the node's keys, which reveals lost updates.
         """
         removed = self._removed.list_oldest(_MAX_KEYS)
         stored = self._unreported.list_oldest(_MAX_KEYS - len(removed))

@@ -85,7 +85,9 @@ class RedisLink:
             raise ConfigError(f"{self.peer} cannot be used", why=why, hint=hint) from None
         except (ValueError, RedisError, RedisClusterException) as error:
             raise ConfigError(f"{self.peer} cannot be used", why=str(error), hint=_URL_HINT) from None
-        self._in_flight: list[Any] = []  # The client of each running call. The last call on a replaced client closes it.
+        # The redis-py client that each running call uses. When a reconnect replaces the client, the old one is closed only after
+        # its last call has ended.
+        self._in_flight: list[Any] = []
         self.is_cluster = parsed.mode == "cluster"
         self._connection_limit = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._checked_at = time.monotonic()

@@ -167,7 +167,8 @@ class NodeMirror:
         self._run = run
         self._peer = peer
         self._cursor = [b"0-1", b""]
-        self._outdated: dict[bytes, None] = {}  # The nodes that must be read again. A cancelled call leaves them to the next one.
+        # The nodes whose announcements must be read from Redis again. If an update is cancelled, the next one reads the rest.
+        self._outdated: dict[bytes, None] = {}
         # A hash of each node's announcement, valid or not, so that an unchanged one is not parsed or logged again.
         self._text_hashes: dict[bytes, int] = {}
         self._sorted: list[NodeInfo] = []

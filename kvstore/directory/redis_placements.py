@@ -171,11 +171,11 @@ def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
 
 
 def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, frozenset[bytes]], bool]:
-    """Decode the results of the scripts that applied a node's report of stored and removed keys.
+    """Decode the results of the Lua scripts that applied a node's report of stored and removed block keys.
 
-    Returns:
-        The digest of the node's keys; by partition, the IDs (tags) of key sets that the caller should clean up if their node has
-        left; and whether Redis lacked memory for some of the blocks.
+    The first result is the digest of the node's keys. The second has, by partition of the key space, IDs (tags) of nodes that
+    have block entries there. The caller should delete the entries of those that have left. The third says whether Redis lacked
+    the memory for some of the stored keys.
     """
     blocks = 0
     xor = 0
@@ -219,10 +219,10 @@ def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[i
 
 
 async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> None:
-    """Delete from one partition the block entries of the key sets ``tags``, whose nodes have left or resynced.
+    """Delete the Redis entries that say which blocks departed or resynced nodes stored, in one partition of the key space.
 
-    This is O(their blocks). Earlier kvferry releases keep no list of their keys, so their entries take a scan of the whole
-    partition.
+    ``tags`` are the IDs under which those nodes reported their blocks. This is O(their blocks), because each node keeps a list of
+    its keys in Redis. Nodes of earlier kvferry releases do not, so deleting their entries takes a scan of the whole partition.
     """
     unfinished = []
     for tag in tags:

@@ -28,11 +28,12 @@ class Backlog:
         self._find_parent = find_parent
         self._spared = spared
         self.position = -1
-        """Journal position of the first change that has not been applied."""
+        """The position in the pool's change log (journal) of the first event that this write queue has not processed."""
         self.missed = 0
         """Number of blocks that were evicted before they could be written."""
         self._waiting = create_key_map(0 if find_parent else KEY_BYTES)
-        self._offered: dict[BlockKey, Stored] = {}  # The queued blocks that next() has already returned to a writer.
+        # The queued blocks that next() has handed to the disk writer, and that are not yet written or evicted.
+        self._offered: dict[BlockKey, Stored] = {}
         self._urgent: dict[BlockKey, Stored] = {}
 
     def __len__(self) -> int:
@@ -73,7 +74,10 @@ class Backlog:
                 self._waiting.put(key, b"" if self._find_parent else event.parent or b"")
 
     def next(self, most: int) -> tuple[Stored, ...]:
-        """Return up to ``most`` of the oldest blocks, leaving them queued."""
+        """Return up to ``most`` blocks to write to disk: urgent ones first, and then the oldest.
+
+        They stay queued until :meth:`done` is called.
+        """
         num_blocks = max(0, min(most, self.num_due))
         blocks = list(islice(self._urgent.values(), num_blocks))
         for key in self._waiting.list_oldest(num_blocks - len(blocks)):
@@ -86,7 +90,7 @@ class Backlog:
         return (self._offered.get(block.key) or self._urgent.get(block.key)) is block
 
     def done(self, block: Stored) -> None:
-        """Remove a block that was written or skipped."""
+        """Remove a block from the queue, after the disk writer has written it or decided not to."""
         self._waiting.pop(block.key)
         self._offered.pop(block.key, None)
         self._urgent.pop(block.key, None)

@@ -27,7 +27,10 @@ from kvferry.layout import Layout
 T = TypeVar("T")
 
 UNKNOWN_WEIGHTS = "unknown"
-"""Stands in for the digest of a model's weights if a disk file's header does not hold the model's full fingerprint."""
+"""Replaces the digest that identifies a model's weights if that cannot be computed from a disk file's header.
+
+That happens if the model's fingerprint in the header is invalid, or has long values that were shortened to hashes.
+"""
 
 
 @dataclass
@@ -113,7 +116,8 @@ def _redate_format(path: Path, fields: Mapping[str, object], cutoffs: Cutoffs, s
     if not is_below.any():
         return
     rows = rows[is_below]
-    # The new timestamps must keep the records' order, so that the newer of two records with one key still wins.
+    # Assign the new timestamps in the order of the old ones, because if two records have the same key, loading the index keeps
+    # the one with the later timestamp.
     _, ranks = np.unique(rows[:, TURN], return_inverse=True)
     rows[:, TURN] = stamp + ranks
     _write_records(path, slots[is_below], np.column_stack((rows, compute_seals(rows))).tobytes())

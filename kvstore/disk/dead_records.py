@@ -17,7 +17,8 @@ from kvferry.kvstore.value_heads import MARKER_BYTES
 Cutoffs = Mapping[Floor, int]
 """Maps each erase (``Floor``) to a timestamp. Data in its scope that this sidecar stored before then counts as erased."""
 
-# This mask extracts the bytes that identify a stored value's tenant (its marker) from the second 64-bit word of its key.
+# The key of a client value's first block contains bytes that identify its tenant. This mask extracts them from the key's second
+# 64-bit word.
 _MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)
 
 
@@ -64,7 +65,10 @@ def select_removed_values(rows: Rows, slots: Slots, cutoffs: Cutoffs, *, is_whol
 
 
 def _find_roots(keys: Rows, parents: Rows) -> Slots:
-    """Return the index of each record's earliest ancestor. Keys are compared by their first words."""
+    """For each disk record, follow the parent links as far as they lead, and return the index of the record reached.
+
+    ``keys`` and ``parents`` have only the first 64 bits of each record's own key and of its parent's.
+    """
     order = np.argsort(keys)
     found = order[np.minimum(np.searchsorted(keys[order], parents), len(keys) - 1)]
     ancestors: Slots = np.where(keys[found] == parents, found, np.arange(len(keys)))
@@ -78,7 +82,7 @@ def _find_roots(keys: Rows, parents: Rows) -> Slots:
 
 
 def _look_up(table: Mapping[int, int], keys: Rows) -> Rows:
-    """Return the table's value for each key, or 0."""
+    """Return ``table.get(key, 0)`` for each integer in the array ``keys``, without a Python loop."""
     if not table:
         return np.zeros(len(keys), np.uint64)
     known, values = np.array(sorted(table.items()), np.uint64).T

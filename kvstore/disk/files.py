@@ -112,7 +112,8 @@ class DiskFiles:
             raise
         try:
             self._prepare(make_header(description))
-            # A link count of 0 later shows that a file was deleted. Skip files that start at 0, as they may on FUSE.
+            # Writes detect that one of these files was deleted by its link count falling to 0. Leave out files whose count is 0
+            # from the start, as it may be on FUSE.
             self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]
         except OSError:
             self.close()
@@ -232,7 +233,9 @@ class DiskFiles:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size = self.slots * self.slot_bytes
         index_size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
-        # Shrink the index first and grow it last, because formats.py derives the slot size from both files' sizes after a crash.
+        # Shrink the index file before the blocks file, and grow it afterwards. formats.py derives the slot size from the ratio of
+        # their sizes. In this order a crash can only make it seem too large, so truncating by it cuts off no block that should
+        # stay.
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))
         _reserve(self._content, size)
         os.ftruncate(self._content, size)

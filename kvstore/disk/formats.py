@@ -141,7 +141,7 @@ class _Inactive:
         return self.slots * (self.slot_bytes + RECORD_BYTES)
 
     def count_used_slots(self) -> int:
-        """Return the number of slots up to the last one that has a record. Files with a corrupt header have none."""
+        """Return the highest occupied disk slot plus one, or 0 if the files are empty or their index header is corrupt."""
         if not self.slots:
             return 0
         if not is_header(read_header(self.path)):

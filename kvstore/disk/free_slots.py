@@ -16,7 +16,7 @@ class FreeSlots:
 
     def __init__(self, num_slots: int) -> None:
         self._is_free = bytearray(num_slots)
-        # One flag for each group of 4,096 slots, set if any of them is free.
+        # Each byte says whether a group of 4,096 disk slots has a free one, so that the search for one skips full groups.
         self._has_free = bytearray((num_slots >> _GROUP_SHIFT) + 1)
         self._count = 0
 

@@ -36,12 +36,13 @@ class InactiveFormat:
                 if (path := find_format(directory, description)) is not None:
                     table = RecordTable((path / "index").stat().st_size // RECORD_BYTES)
                     for slots, rows in scan_index(path):
-                        # Skip slots beyond the table, because the index file may have grown since it was measured.
+                        # The in-memory table was sized from the index file's length, and the file may have grown since. Skip the
+                        # slots that do not fit.
                         table.load(slots[slots < len(table)], rows[slots < len(table)])
                     self._tables[path] = table
 
     def __len__(self) -> int:
-        """Return the number of blocks. One that several directories have counts for each."""
+        """Return the number of readable blocks. A block that is in several disk directories counts once per directory."""
         return sum(table.num_records for table in self._tables.values()) - len(self._lost)
 
     def __contains__(self, key: object) -> bool:

@@ -210,12 +210,16 @@ class DiskIndex:
     def place(
         self, block: Stored, checksum: int, tenant: int = NO_TENANT, stamp: int = 0, *, is_backdated: bool = False
     ) -> Record | None:
-        """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
+        """Allocate a disk slot for a new block, and return its index record.
 
-        Returns None if the block is not new, if only its own ancestors could be evicted, or if the tenant is at its quota and the
-        parent is not on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError if
-        the block to evict is still being written. The record gets the timestamp ``stamp``, which is raised above those of all
-        earlier records unless ``is_backdated`` is set.
+        If the disk is full or the tenant is at its quota, another block is evicted. Raises SlotBusyError if that block is still
+        being written.
+
+        Returns None if the block is already on disk, if only earlier blocks of its own prefix could be evicted, or if the tenant
+        is at its quota and the preceding block is not on disk. A prefix that exceeds the quota therefore keeps its first blocks.
+
+        The record's timestamp is ``stamp``. Unless ``is_backdated`` is set, it is raised if needed to exceed those of all earlier
+        records.
         """
         # A disk record stores "no parent" as a key of zeros, so a parent with that key counts as none.
         parent = None if block.parent == _NO_PARENT else block.parent
@@ -238,7 +242,10 @@ class DiskIndex:
         return record
 
     def keep_to_quotas(self, max_records: int | None = None) -> list[Record]:
-        """Evict and return the records that exceed their tenants' quotas, which may have been lowered since the last run."""
+        """Evict up to ``max_records`` blocks of tenants that exceed their disk quotas, and return the blocks' records.
+
+        A tenant can exceed its quota if the sidecar was restarted with a lower one.
+        """
         evicted: list[Record] = []
         for tenant, limit in self._quotas.items():
             while self._blocks[tenant] > limit and len(evicted) != max_records:

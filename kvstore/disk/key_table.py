@@ -91,7 +91,7 @@ class KeyTable:
         return np.concatenate([each for each, _ in others]), np.concatenate([each for _, each in others])
 
     def find_all(self, keys: Rows) -> Slots:
-        """Return the slot of each key, or NONE. A key is a row of two words."""
+        """Return the disk slot of each block key, or NONE if it is missing. Each row of ``keys`` is a key as two 64-bit words."""
         slots = np.full(len(keys), NONE)
         left = np.arange(len(keys))
         positions = self._hash(keys[:, 0], keys[:, 1])
@@ -115,7 +115,10 @@ class KeyTable:
         return self.get_at(np.flatnonzero(self._array))
 
     def _probe(self, key: bytes) -> tuple[int, int]:
-        """Return the position and slot of ``key``, or the empty position at which it belongs and NONE."""
+        """Return the hash table position of ``key`` and its disk slot.
+
+        If the key is missing, return the empty position at which to insert it, and NONE.
+        """
         cells = self._cells
         position = int.from_bytes(key, "little") * self._factor % self._size
         while cell := cells[position]:
@@ -170,7 +173,7 @@ class Children:
             self._previous[second] = slot
 
     def remove(self, parent: bytes, slot: int) -> int:
-        """Remove a child, and return how many are left."""
+        """Remove the block in the disk ``slot`` from the children of the key ``parent``, and return how many it still has."""
         before = self._previous[slot]
         after = self._next[slot]
         if before == -1:

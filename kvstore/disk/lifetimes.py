@@ -19,13 +19,17 @@ __all__ = ["Lifetimes"]
 # disk it takes only the fraction _MAX_RATE, because neighboring blocks are reused together and add little information.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
-# The reuse model learns from this many disks' worth of recent keys, within fixed bounds.
+# The model that predicts block reuse learns from recent evictions from memory. It remembers this many times as many as the disk
+# has room for, but at least _MIN_WINDOW and at most _MAX_WINDOW sampled ones.
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
-_FITS_PER_DISK = 8  # The model is refitted this many times while one disk's worth of blocks leaves memory.
-_MIN_FIT_INTERVAL = 128  # The minimum number of sampled keys between two fits.
-# The disk counts time in block uses, but the reuse model expects seconds. One use per disk slot equals this many seconds.
+# The model that predicts block reuse is refitted this many times while enough blocks to fill the disk are evicted from memory.
+_FITS_PER_DISK = 8
+# At least this many sampled blocks must be evicted from memory between two fits of the model that predicts their reuse.
+_MIN_FIT_INTERVAL = 128
+# The disk tier's clock ticks once per use of a block, but the model that predicts reuse expects seconds. As many ticks as the
+# disk has slots are converted to this many seconds.
 _MODEL_SECONDS_PER_DISK = 64.0
 _MAX_USES_PER_SLOT = 32
 # Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs when all
@@ -68,6 +72,9 @@ class Lifetimes:
         return self._lifetimes[class_]
 
     def end(self, key: BlockKey, now: int) -> None:
-        """Record that a block is in memory again, whether or not the disk still had it."""
+        """Tell the model that predicts reuse that an evicted block is back in host memory.
+
+        This counts as a reuse whether or not the disk still had the block.
+        """
         if (found := self._waiting.pop(key, None)) is not None:
             self._model.add_reuse(found[0], 1.0, (now - found[1]) * self._seconds_per_use)

@@ -11,7 +11,7 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.rows import Mask, Slots, list_keys
 
-# At most this many prefixes are ranked, which takes about a millisecond of sorting.
+# A listing of the disk starts with up to this many prefixes that would be evicted last. Sorting that many takes about 1 ms.
 _MAX_RANKED_PREFIXES = 1 << 14
 
 

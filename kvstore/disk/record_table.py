@@ -78,7 +78,10 @@ class RecordTable(Sequence[Record | None]):
         self.num_records -= 1
 
     def load(self, slots: Slots, rows: Rows) -> Slots:
-        """Put records into empty slots. Of those with the same key, the newest stays. Return the slots of the others."""
+        """Enter the index records ``rows`` into the empty disk ``slots``.
+
+        If several records have the same block key, only the newest is kept. Returns the slots of the discarded duplicates.
+        """
         self.rows[slots] = rows
         self._is_used[slots] = True
         rivals, positions = self._keys.insert_all(slots)

@@ -1,4 +1,4 @@
-"""Erases a record from a directory that the disk tier does not have open, because it has failed or lacks space."""
+"""Erases a block's index record from a disk directory that is out of service because its drive has failed or lacks space."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[
 
 
 class _KeySet:
-    """An immutable set of keys, each given as a row of two words."""
+    """An immutable set of block keys, built from an array in which each row is one key as two 64-bit words."""
 
     def __init__(self, keys: Rows) -> None:
         self._table = KeyTable(keys, KEY)

@@ -81,7 +81,7 @@ def compute_seals(rows: Rows) -> Rows:
 
 
 def make_rows(records: Iterable[Record]) -> tuple[Slots, Rows]:
-    """Return the slots and rows of ``records``."""
+    """Convert index records to two NumPy arrays: their disk slot numbers, and one row of 64-bit words per record."""
     listed = list(records)
     words = np.frombuffer(b"".join(map(Record.packed, listed)), np.uint64).reshape(-1, ROW_WORDS + 1)
     return np.array([record.slot for record in listed], np.int64), words[:, :ROW_WORDS]

@@ -34,9 +34,9 @@ class KeyPattern:
 
     @classmethod
     def marked_by(cls, mark: Callable[[BlockKey], BlockKey]) -> KeyPattern:
-        """Return the pattern that matches every key which ``mark`` can return.
+        """Return the pattern that matches all block keys that the function ``mark`` has tagged.
 
-        ``mark`` overwrites some bytes of a key with constants.
+        ``mark`` must tag a key by overwriting fixed bytes of it with constants. The other bytes become wildcards.
         """
         return cls(mark(BlockKey(bytes(KEY_BYTES))), mark(BlockKey(b"\xff" * KEY_BYTES)))
 
@@ -54,7 +54,10 @@ _TAILS = KeyPattern.marked_by(mark_tail)
 
 
 def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
-    """Select the blocks without a parent whose keys sort after ``after``, and perhaps a few that sort just before it."""
+    """Return those of the disk ``slots`` whose blocks have no parent and whose keys sort after the key ``after``.
+
+    Only the first 8 bytes are compared, so the result also includes all such blocks whose keys share those bytes with ``after``.
+    """
     rows = index.slots.rows[slots]
     return slots[~has_parent(rows) & (rows[:, KEY].byteswap() >= np.uint64(int.from_bytes(after[:8].ljust(8, b"\0"))))]
 

@@ -36,7 +36,8 @@ class SlotQueues:
         self._minima = np.full((num_queues + 1, (num_slots >> self._shift) + 1), _NO_RANK)
         self._minima_views = [minima.data for minima in self._minima]
         self._recent: list[list[int]] = [[] for _ in self._minima]
-        # Caches each queue's lowest-ranked slot, not counting the recently pushed ones. An empty list means that there is none.
+        # Caches the disk slot that each queue would evict first, as a list of one slot or none. Recently pushed slots are not
+        # considered, because they are kept separately in _recent.
         self._firsts: dict[int, list[int]] = {}
         self.ranks = self._ranks.data
         self.queues = self._queues.data

@@ -43,7 +43,8 @@ class Tiers:
         self.is_listing = True
         self.pool = pool
         self._position = -1  # Position in the disk's journal.
-        # Lists the blocks that were already on disk when this feed began to read the disk's journal.
+        # Yields the keys of blocks that were already on disk, in batches. The disk's change log (journal) covers only later
+        # writes.
         self._listing: Iterator[list[BlockKey]] = iter(())
         self._num_resets: int | None = disk.reported.num_resets
 

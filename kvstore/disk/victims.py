@@ -14,11 +14,12 @@ from kvferry.kvstore.disk.slot_queues import NO_QUEUE, SlotQueues
 
 __all__ = ["Victims"]
 
-# A block's eviction rank has its protection level in the high bits, and its last use plus its lifetime in the low bits.
+# The disk evicts the block with the lowest rank first. A rank's bits from this one up say whether the block is ordinary, retained
+# or pinned. The lower bits hold the time of its last use plus the time for which it should be kept.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
-# A record's nanosecond timestamp is shifted right by this many bits to fit into the time field of an eviction priority. Records
-# of earlier kvferry releases have small counters instead, which are not shifted.
+# At start-up, a disk block's write time in nanoseconds becomes its eviction priority, and is shifted right by this many bits to
+# fit. Earlier kvferry releases stored a small counter instead of a time, which is not shifted.
 _STAMP_SHIFT = 5
 _SHARED = 1  # The eviction queue that all tenants without a quota share.
 
@@ -69,9 +70,10 @@ class Victims:
         self._renew(slot, self._max_lifetime)
 
     def release(self, key: BlockKey, slot: int, class_: int) -> None:
-        """Set how long the disk keeps a block that was evicted from memory, from the reuse that is predicted for its ``class_``.
+        """Set how long the disk keeps a block that was just evicted from host memory.
 
-        ``slot`` is NONE if the block is not on disk.
+        The time depends on how soon blocks with a similar history of use, the group ``class_``, tend to be reused. ``slot`` is
+        the block's disk slot, or NONE if it is not on disk.
         """
         self._renew(slot, self._lifetimes.begin(key, class_, self._time) if self._lifetimes else 0)
 

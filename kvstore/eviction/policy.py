@@ -68,7 +68,10 @@ class Policy(ABC):
         """
 
     def expect_values(self) -> None:  # noqa: B027 - optional
-        """Record that the pool is storing a value: a chain of blocks that is useless unless it is whole."""
+        """Tell the policy that a client is storing a value, a byte string that spans several blocks.
+
+        A value is useless once any block is missing, so the policy may then evict such blocks together.
+        """
 
     def find_class(self, key: BlockKey) -> int:
         """Return the reuse class (a group with a similar history of use) of a block that is cached or was evicted recently.
@@ -78,7 +81,10 @@ class Policy(ABC):
         return 0
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        """Return each evictable block's reuse class and time of last use, from which the policy computes its eviction score."""
+        """Return the two inputs of each block's eviction score: its class (group with similar past use) and its last use.
+
+        By default, all blocks are in class 0, and the last use is a sequence number instead of a time.
+        """
         return [0] * len(blocks), [block.let_go for block in blocks]
 
     def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -100,11 +106,17 @@ class Policy(ABC):
     # The following methods are only for the built-in policies, whose queues are in the native core.
 
     def delegate(self, table: Table) -> None:
-        """Let the native core keep the eviction order of an empty block table. The pool then passes no blocks to this object."""
+        """Hand this policy's eviction queues over to ``table``, the C++ extension's table of blocks, which must be empty.
+
+        The table then tracks the evictable blocks itself, and the pool no longer passes them to this object.
+        """
         self._table = table
 
     def follow_release(self, now: float) -> None:  # noqa: B027 - optional
-        """Update the policy's state after the native core may have made blocks evictable."""
+        """Notify the policy that blocks may have become evictable in the C++ extension's block table.
+
+        The adaptive policy then fetches those blocks from the table and predicts their reuse.
+        """
 
     def prepare_eviction(self, count: int) -> None:  # noqa: B027 - optional
         """Update the policy's state before ``count`` blocks are evicted."""

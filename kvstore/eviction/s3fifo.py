@@ -94,7 +94,7 @@ class S3Fifo(Policy):
         table.use_s3fifo(self._max_small, self._max_ghosts)
 
     def _count_small_victims(self, count: int) -> int:
-        """Return how many of the next ``count`` evictions are certain to come from the small queue."""
+        """Return how many of the next ``count`` evictions can be taken in one batch from S3-FIFO's small (probationary) queue."""
         small = self._small
         main = self._main
         if not small or not main:

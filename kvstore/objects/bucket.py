@@ -111,7 +111,8 @@ class Bucket:
 
     async def look_up(self, name: str) -> ObjectInfo | None:
         """Return an object's metadata, or None if it does not exist. The timeout is short, because an inference request waits."""
-        # Double the timeout unless the last lookup failed, to leave time for renewing the object store's access token.
+        # A lookup may first have to renew the object store's access token, so it normally gets twice the timeout. After a failed
+        # lookup it does not, because the store may be down.
         seconds = _METADATA_SECONDS if self._cooldowns[BucketOperation.HAS].is_failing else 2 * _METADATA_SECONDS
         call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:

@@ -26,10 +26,10 @@ class Cooldown:
         return self._limit_seconds > 0
 
     def record_failure(self, started_at: float, now: float) -> None:
-        """Start a backoff whose maximum length is twice the previous one's.
+        """Pause requests to the object store after a failed one, for up to twice as long as the previous pause could last.
 
-        A request that started before the previous failure is ignored, so that one outage does not double the backoff once per
-        concurrent request.
+        The failure of a request that started before the previous failure is ignored, so that one outage does not double the pause
+        once per concurrent request.
         """
         if self.is_failing and started_at <= self._failed_at:
             return

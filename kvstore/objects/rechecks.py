@@ -30,7 +30,10 @@ class Rechecks:
             self._waiting.update(dict.fromkeys(ends))
 
     def record_upload(self) -> None:
-        """Allow one extra existence check after an upload, so that the rate limit does not slow the repair of missing objects."""
+        """Let one more check that an object still exists pass the rate limit, because an object was uploaded.
+
+        Objects that are found missing are uploaded again, so this keeps the limit from slowing the repair of a long prefix.
+        """
         self._allowance += 1
 
     def take(self, max_runs: int, now: float) -> list[BlockKey]:

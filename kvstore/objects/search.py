@@ -14,14 +14,19 @@ from kvferry.kvstore.objects.sweep import run_each
 
 
 class FoundRun(NamedTuple):
-    """An object whose last block is that of ``keys[end - 1]``, for the keys that were searched."""
+    """An object that a search for a list of block keys has found in the bucket.
+
+    ``name`` is the object's name, and ``end`` is the index in that list just after the object's last block.
+    """
 
     end: int
     name: str
 
 
 class BucketSearch:
-    """Searches the ``folder`` of one pool. Every method raises KvferryError if the bucket fails.
+    """Finds the objects that hold given KV blocks under ``folder``, the name prefix of one model and KV layout.
+
+    Every method raises KvferryError if the object store fails.
 
     Attributes:
         has_batches: The engine is SGLang, which stores and reads a prefix in batches that can start and end at any block.

@@ -80,7 +80,10 @@ class BucketSweep:
                 other_folders.add(folder)
 
     def find_stamp(self, name: str, tenant: int | None) -> int:
-        """Return the timestamp before which an object of ``tenant`` is erased. With None, only erases of all tenants count."""
+        """Return the timestamp of the latest erase that covers ``tenant`` and the model of the object ``name``, or 0.
+
+        The object must be deleted if it is older. If ``tenant`` is None, only erases that cover all tenants are considered.
+        """
         weights = _get_weights(name)
         scopes = (Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))
         return max(self._floors.get(scope, 0) for scope in scopes)
@@ -95,10 +98,12 @@ class BucketSweep:
                 await run_each(visit, [found for found in page if _NAME.fullmatch(found.name)])
 
     async def _visit(self, found: ObjectInfo, clock_lead: int | None) -> None:
-        # The object's modification time can prove that it is erased without reading it. That time also overrules the timestamp of
-        # a writer whose clock was ahead.
+        # The object's modification time bounds when its data was written. If that is before an erase, the object can be deleted
+        # without reading the timestamp inside it. The bound also applies if that timestamp is too late because the uploader's
+        # clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        # An object whose name has no suffix holds RUN_BLOCKS blocks. For any other, the count must be read from its trailer.
+        # An object whose name has no dot holds exactly RUN_BLOCKS blocks. For any other, the number of deleted blocks can be
+        # reported only by reading the records at the object's end.
         is_full_run = "." not in found.name
         if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)
@@ -125,7 +130,10 @@ async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:
 
 
 async def run_each(request: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
-    """Make a request for each item, in concurrent batches. It stops after the first batch with an error, and raises that."""
+    """Await ``request(item)`` for all items, in concurrent batches.
+
+    If a call fails, its batch is completed, the later batches are skipped, and the error is raised.
+    """
     for first in range(0, len(items), _MAX_REQUESTS):
         for error in await asyncio.gather(*map(request, items[first : first + _MAX_REQUESTS]), return_exceptions=True):
             if error is not None:

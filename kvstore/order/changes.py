@@ -31,9 +31,12 @@ _ENTRY = Struct("=5q")
 
 
 class Marks(NamedTuple):
-    """The timestamps that say how far a log of puts or deletes has dropped, received or missed changes.
+    """The timestamps that describe how complete a sidecar's bounded log of puts or deletes is.
 
-    They are saved separately, because the log's entries do not imply them. :class:`ChangeLog` describes each one.
+    The three horizons give the newest entry that was overwritten in a full log: among all entries of this log, among those that
+    this sidecar made, and among those that any sidecar made and dropped from its own log. ``received`` is the newest change that
+    peers have sent, and changes up to ``missed`` may never have arrived. They are saved separately, because the remaining entries
+    do not imply them.
     """
 
     horizon: int = 0

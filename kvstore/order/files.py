@@ -22,7 +22,7 @@ STATE_FILE = "order.state"
 LOG_FILE = "order.log"
 IS_DELETE = 1
 IS_OWN = 2
-"""The flags of a record in the log file say whether it is a delete, and whether this sidecar made the change."""
+"""This flag of a record in the log of puts and deletes means that this sidecar made the change, and not a peer."""
 LEASE_KEY = BlockKey(bytes(KEY_BYTES))
 """A log record with this key is neither a put nor a delete.
 
@@ -43,14 +43,15 @@ class SavedState:
     Attributes:
         stamp: When the file was written, in nanoseconds on the clock that all sidecars share.
         wall_time: The host's clock at that time, in nanoseconds.
-        marks: For the put log and the delete log, the timestamps up to which it has dropped, received or missed changes.
+        marks: For the bounded log of puts and that of deletes, the timestamps of the newest entries that it has overwritten,
+            received from peers, and possibly missed.
         floors: Each erase, with the timestamp before which this sidecar's own copies of its data count as erased.
         peers: The name of each known sidecar, by control address.
         boot_id: The host's boot ID. ``uptime``, the monotonic clock's seconds at the time of writing, is valid only in that boot.
         disk_gaps: The puts and deletes that each set of disk files missed while it was closed or out of service.
         lost_until: A crash may have lost the log records of this sidecar's puts up to this timestamp.
-        closed_lease: The end of the last period in which puts were acknowledged unsynced, and whose puts have all been saved
-            since.
+        closed_lease: Puts may be acknowledged before their log records are on disk, but only in periods called leases. This is
+            the end of the latest lease whose records have all reached the disk.
         is_swept: The sidecar was stopping, and had removed all erased blocks from its disks.
         log_id: The ID by which peers recognize this sidecar's logs across restarts.
         followed: For each peer's log ID, the timestamps up to which its puts and its deletes have arrived or are known to be

@@ -38,9 +38,10 @@ class Scope:
 
 @dataclass(frozen=True)
 class Floor:
-    """The record of an erase: data that was stored in ``scope`` before the timestamp ``stamp`` must not be served.
+    """The record of an erase: data in ``scope``, such as a tenant, that was stored before ``stamp`` must not be served.
 
-    ``kept`` packs the keys of the values that it spares, each with the timestamp of the last erase that did cover that value.
+    ``kept`` lists the client values that the caller exempted from this erase, as packed (key, timestamp) pairs. The timestamp is
+    that of the latest earlier erase that did cover the value, and still applies to it.
     """
 
     scope: Scope
@@ -52,7 +53,10 @@ class Floor:
         return dict(KEPT.iter_unpack(self.kept))
 
     def get_stamp(self, head: BlockKey) -> int:
-        """Return the timestamp before which a value in this erase's scope counts as erased."""
+        """Return the timestamp before which copies of the client value with the key ``head`` count as erased.
+
+        That is the time of this erase, unless the value was exempted from it.
+        """
         return self.kept_heads.get(head, self.stamp)
 
     def merge(self, other: Floor) -> Floor:

@@ -33,7 +33,9 @@ def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
 
 @dataclass(slots=True)
 class DiskGaps:
-    """The puts and deletes that a pool's disk files have missed, because the logs dropped them while the files were not in use.
+    """Records which puts and deletes were never applied to a pool's disk files, whose values may therefore be stale.
+
+    This happens if the bounded logs of puts and deletes overwrite entries while the files are not in use.
 
     Attributes:
         applied: The timestamp up to which the logged puts and deletes have been applied to the files.
@@ -82,9 +84,9 @@ class FollowedLogs:
 
 @dataclass(slots=True)
 class PutLease:
-    """A period in which a sidecar may acknowledge puts before their records are on disk.
+    """A period (lease) in which a sidecar may acknowledge clients' puts before their log records are synced to disk.
 
-    After a crash, any lost put is known to be older than the period's end.
+    The period's end is saved in advance. After a crash, any lost put is known to be older than the period's end.
 
     Attributes:
         end: The timestamp at which the latest such period (lease) ends.
@@ -110,7 +112,10 @@ class PutLease:
         return self.saved > max(stamp, self.closed) or self.is_stuck
 
     def update(self, now: int, *, are_puts_saved: bool) -> None:
-        """Extend the period in which puts need no sync while they keep arriving, and close it once they have stopped."""
+        """Renew or close the period (lease) in which puts are acknowledged before their log records are on disk.
+
+        It is renewed while puts keep arriving, and closed once they have stopped and all their records are saved.
+        """
         if now - self.last_put > _MAX_IDLE:
             if are_puts_saved:
                 self.closed = max(self.closed, self.end)

@@ -8,7 +8,8 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.types import NodeAddress
 
-MAX_KEPT = 1 << 16  # The maximum number of values that a remove_all can spare. Its record must fit into a control message.
+# The maximum number of keys that a caller can exempt when it removes all of its values. The list must fit into one RPC message.
+MAX_KEPT = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,9 @@ from kvferry.clock import Clock
 SECOND = 10**9
 # Every real timestamp is above this, and the sequence numbers in earlier releases' disk records are below it.
 MIN_STAMP = 1 << 50
-UNKNOWN_STAMP = 1  # The timestamp of a value whose age is unknown, because an earlier release stored it on a peer.
+# This placeholder timestamp is given to a client's value that arrives from a peer without one, because an earlier kvferry release
+# stored it. It is older than every real timestamp.
+UNKNOWN_STAMP = 1
 MAX_STAMP = 7 << 60  # The highest valid timestamp, in the year 2225. It leaves the clock room to run within 63 bits.
 
 

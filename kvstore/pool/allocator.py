@@ -51,13 +51,13 @@ _EXTRA_EVICTION_FRACTION = 1 / 256
 # The limit on blocks that an allocation evicts beyond its need, which bounds its time in a large pool.
 _MAX_EXTRA_EVICTIONS = 1024
 
-# New blocks are protected from eviction, so that the disk or bucket can copy them, until this fraction of the pool has been
-# evicted after them. With write-back caching, the protection is longer by the number of blocks that the disk waits before it
-# writes one.
+# A new block is protected from eviction until this fraction of the pool's blocks has been evicted since, which gives the disk or
+# object tier time to copy it. A write-back disk tier copies a block only after a number of newer ones have been stored. The
+# protection then lasts for that number of evictions, plus this fraction of the rest of the pool.
 _COPY_WINDOW_FRACTION = 1 / 4
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
-"""Placeholder for an owner that holds no blocks."""
+"""An empty record of held blocks, which is the default when an unknown owner (such as a request) is looked up."""
 
 
 class BlockPool:
@@ -133,7 +133,8 @@ class BlockPool:
     def slots(self) -> Sequence[Block]:
         """A live, read-only view of all blocks' metadata, by block ID.
 
-        Blocks that are claimed later with :meth:`claim` are recorded lazily, so read this property again to see them as held.
+        Blocks that the engine allocates itself and reserves with :meth:`claim` are an exception: they are recorded lazily, and
+        may appear free until this property is read again.
         """
         self._record_claims()
         return self._table.slots
@@ -250,7 +251,8 @@ class BlockPool:
             ProtocolError: A block is in use, repeated or out of range, or the owner already holds blocks.
         """
         if owner in self._claims or owner in self._holds:
-            self._get_initial_state(owner, deadline)  # This raises the ProtocolError for an owner that already holds blocks.
+            # This call always raises ProtocolError here, because an owner that already holds blocks may not claim more.
+            self._get_initial_state(owner, deadline)
         mask = to_mask(blocks, self._size)
         if not blocks or (mask and mask.bit_count() != len(blocks)):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
@@ -380,14 +382,15 @@ class BlockPool:
                 self.pin((boundary,), pin)
 
     def keys_of(self, owner: OwnerId) -> tuple[BlockKey, ...]:
-        """Return the keys of the owner's shared and sealed blocks, in token order."""
+        """Return the keys of the blocks that the owner found in the prefix cache or has published there, in token order."""
         return tuple(filter(None, self._holds.get(owner, _NO_HOLD).keys))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
         """Release the owner's blocks, if it has any. Raises InternalError if they are in quarantine.
 
         Args:
-            wanted: A request is about to acquire these blocks, so defer quota enforcement until that allocation.
+            wanted: A request is about to acquire these blocks, so do not evict them now if their tenant exceeds its quota. The
+                quota is enforced when that request allocates.
         """
         if claim := self._claims.pop(owner, None):
             self._claimed ^= claim[-1]
@@ -396,7 +399,10 @@ class BlockPool:
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Remove the deadline of the owner's blocks, so that they stay held while the worker is attached, and return them."""
+        """Hand the owner's blocks over to the engine's worker, and return their IDs.
+
+        Their deadline is removed, so they stay held until they are released or the worker disconnects.
+        """
         hold = self._step(owner, HoldEvent.ADOPTED)
         self._deadlines.drop(owner)
         return tuple(hold.blocks)
@@ -454,9 +460,9 @@ class BlockPool:
         return self._table.unpin_prefix(last, self._now)
 
     def forget_pin(self, key: BlockKey) -> bool:
-        """Remove ``key`` from the list of pinned prefixes' last keys, and return whether it was listed.
+        """Stop listing the prefix that ends at ``key`` as pinned, and return whether it was listed.
 
-        No block is unpinned, because longer pinned prefixes may need the blocks.
+        Its blocks stay protected from eviction, because they may also belong to longer pinned prefixes.
         """
         found = key in self._table.pinned
         self._table.pinned.discard(key)
@@ -486,9 +492,10 @@ class BlockPool:
         return len(found)
 
     def count_attainable(self, keys: Sequence[BlockKey], since: float) -> int:
-        """Return how many leading ``keys`` could fit in the pool at once after recent owners have released their blocks.
+        """Return how many leading ``keys`` the pool could hold at once if the caller waited for short-lived owners to finish.
 
-        Owners that acquired their blocks by the time ``since``, and quarantined ones, are assumed to keep them.
+        An owner, such as a request, counts as short-lived if it acquired its blocks after the time ``since``. The blocks of older
+        owners, and those that stay reserved because a peer may still access them, count as unavailable.
         """
         lasting = (hold for hold in self._holds.values() if hold.since <= since or hold.state is HoldState.QUARANTINE)
         taken = {block for hold in lasting for block in hold.blocks}
@@ -512,10 +519,11 @@ class BlockPool:
         return self._table.tree.stored
 
     def stored_prompts(self, known: Collection[BlockKey] = ()) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the block keys of each cached prefix, most recently used prefix first. O(prefixes + blocks held or returned).
+        """Return the block keys of each cached prefix, most recently used prefix first.
 
-        A prefix is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
-        thousands of conversations may repeat one long shared prefix. The native core returns fewer if they are long.
+        A prefix is omitted if a longer one contains it or its last key is in ``known``. At most 256 prefixes are returned,
+        because each repeats the keys that it shares with others, and thousands of conversations may share a long system prompt.
+        The C++ block table also limits the total number of keys. This is O(prefixes + blocks held or returned).
         """
         return self._table.list_prompts(known)
 
@@ -566,7 +574,10 @@ class BlockPool:
         return self._table.find_prefix(chain) or []
 
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
-        """Return how many blocks the owner has leased for reading, if they are the start of ``blocks``, and otherwise 0."""
+        """Return how many leading ``blocks`` the owner already holds for reading with a deadline (a lease).
+
+        Returns 0 if the owner holds any other block, or has no deadline.
+        """
         hold = self._holds.get(owner, _NO_HOLD)
         leading = blocks if len(blocks) == hold.shared else blocks[: hold.shared]
         return hold.shared if hold.state is HoldState.TIMED and hold.blocks == leading else 0

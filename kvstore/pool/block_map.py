@@ -45,7 +45,8 @@ Its cost is thus independent of the tier's size.
 DEFAULT_CELLS = 256
 _SAMPLES_PER_CELL = 8
 _UNKNOWN = 255
-# Each of a router's probe requests has its own namespace, which must not be shown as a tenant.
+# The router sends each of its synthetic probe requests in a new namespace. This pattern matches those, so that the dashboard does
+# not list them as tenants.
 _PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")
 
 
@@ -115,7 +116,8 @@ def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], C
         return TierMap(tier, len(slots), start, end, 1)
     max_cells = min(wanted.max_cells or DEFAULT_CELLS, MAX_CELLS)
     per_cell = math.ceil((end - start) / max_cells)
-    # The sampling stride is at most per_cell, so every full cell gets a sample.
+    # Only every stride-th block slot is examined. The stride never exceeds the number of slots per cell of the dashboard's map,
+    # so every full cell gets a sample.
     stride = math.ceil((end - start) / min(_SAMPLES_PER_CELL * max_cells, MAX_CELLS))
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)

@@ -130,9 +130,10 @@ class Cache:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
-        """Cache a block that duplicated an existing key when it was written, if the original has been evicted since.
+        """Publish the block ``copy`` in the prefix cache, if no other block has its key by now.
 
-        The duplicate, ``copy``, is at index ``place`` among its owner's blocks, ``hold``. Call this for a prefix's blocks in
+        When two requests compute the same block, only the first is published. This lets the second replace it if it has been
+        evicted since. ``copy`` is at index ``place`` in ``hold``, its owner's list of blocks. Call this for a prefix's blocks in
         token order.
         """
         key = hold.keys[place]
@@ -140,10 +141,11 @@ class Cache:
             self.store(copy, key, hold.parent(place), place)
 
     def use_copied(self, copy: Block, hold: Hold, place: int, let_go: dict[Block, None]) -> None:
-        """Count a use of the block that is stored under a key, when an owner releases ``copy``, its own duplicate of that block.
+        """Count a cache hit on the stored block that has the same key as ``copy``, a duplicate that its owner is releasing.
 
-        If the stored block is not ``copy`` and no owner holds it, it is added to ``let_go``, the blocks that the caller will
-        queue for eviction again.
+        Duplicates arise when two requests compute the same block. If no owner holds the stored block, it is added to ``let_go``,
+        the blocks that the caller will queue for eviction again. No hit is counted if ``copy`` has itself become the stored
+        block.
         """
         keys = hold.keys
         key = keys[place]
@@ -187,10 +189,11 @@ class Cache:
         self._make_evictable(plain, now)
 
     def end_retention(self, now: float, exempt: Container[Namespace] | None = None) -> list[Block]:
-        """Make blocks evictable again whose retention (a time for which a request asked to keep them) has ended, and return them.
+        """Make blocks evictable again once the time for which a request asked to keep them has passed, and return them.
 
-        ``exempt``, if given, has the tenants with a quota. Retention then also ends early for the other tenants' blocks, as far
-        as they together exceed MAX_RETAINED_FRACTION of the pool.
+        If ``exempt`` is given, this also enforces a size limit: all tenants outside ``exempt`` may together keep at most
+        MAX_RETAINED_FRACTION of the pool in this way, and their excess blocks become evictable early. Pass the tenants that have
+        a quota of their own.
         """
         ended = self.retained.take_expired(now)
         if exempt is not None:
@@ -267,7 +270,10 @@ class Cache:
         return self._remove(evicted, why)
 
     def unlink(self, blocks: list[Block]) -> None:
-        """Remove held blocks from the cache, children before parents. They become empty when they are released."""
+        """Remove blocks that are still in use from the prefix cache, so that lookups no longer find them.
+
+        They are freed when their owners release them. ``blocks`` must list children before parents.
+        """
         self._remove(blocks, Removal.ASKED)
 
     def evict_over_quota(self, blocks: list[Block]) -> list[Block]:
@@ -283,7 +289,10 @@ class Cache:
         return self._remove(blocks, Removal.QUOTA)
 
     def evict_retained(self, count: int, tenant: Namespace) -> list[Block]:
-        """Evict and return up to ``count`` of a tenant's retained blocks, earliest deadline first."""
+        """Evict and return up to ``count`` blocks that a tenant asked to keep until a deadline, to enforce its quota.
+
+        The blocks with the earliest deadlines go first.
+        """
         return self._remove(self.retained.take_first(count, tenant), Removal.QUOTA)
 
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
@@ -300,7 +309,8 @@ class Cache:
         ends: dict[Block, None] = {}
         for leaf in self.tree.leaves:
             block: Block | None = leaf
-            while block is not None and block not in ends:  # Walk toward the root until a block that no owner holds.
+            # Blocks that are in use are not listed, so walk back along the prefix to its last block that is not in use.
+            while block is not None and block not in ends:
                 ends[block] = None
                 block = self._stored.get(block.parent) if block.parent and block.state is not _FREE else None
         leaves = [

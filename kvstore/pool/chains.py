@@ -74,10 +74,10 @@ def walk_evictable(
     may_go: Callable[[Block], bool],
     leaves: Iterable[Block] | None = None,
 ) -> Iterator[Block]:
-    """Yield the blocks that can be evicted: those that ``may_go`` accepts, if it also accepts all of their descendants.
+    """Yield the blocks that may be evicted, because the predicate ``may_go`` accepts them and all of their descendants.
 
-    The oldest prefix comes first, and children come before parents. ``continued`` maps each key to its number of stored children.
-    ``leaves``, if given, are the childless blocks to start from, which saves searching for them.
+    Prefixes are walked oldest first, each from its last block backwards. ``continued`` maps each key to its number of stored
+    children. ``leaves``, if given, are the childless blocks to start from, which saves searching for them.
     """
     num_yielded: Counter[BlockKey | None] = Counter()
     for end in (block for key, block in stored.items() if key not in continued) if leaves is None else leaves:

@@ -10,7 +10,8 @@ from kvferry.kvstore.pool.table import BlockTable
 # While a reader receives a snapshot in batches, its position is a negative number that packs the journal position and the next
 # block ID to list. The block ID takes this many low bits.
 _ID_BITS = 32
-# One call scans at most this many batches of block IDs, which bounds its time in the empty parts of a large pool.
+# When read_changes() lists a pool's blocks, one call examines at most this many times max_events block IDs. That bounds its time
+# if a large pool is mostly empty.
 _MAX_SCANNED_BATCHES = 64
 
 
@@ -33,7 +34,8 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
         changes = Changes(table.tree.journal.position, (), is_snapshot=True)
         next_block = 0 if table.tree.stored else len(table.slots)
     events = list(changes.events)
-    # A snapshot continues only once the journal has been read to its end, so that no older event can contradict it.
+    # Fill the rest of the batch with the next part of the listing of all stored blocks. There is room only if the change log
+    # (journal) was read to its end, so the reader never gets an outdated event after a block's current state.
     for _ in range(_MAX_SCANNED_BATCHES):
         if next_block >= len(table.slots) or len(events) >= max_events:
             break

@@ -16,10 +16,10 @@ __all__ = ["IDLE_SECONDS", "ROOM", "estimate_idle", "evict_idle"]
 
 IDLE_SECONDS = 60.0
 ROOM = 4
-"""How many idle or empty blocks a pool needs for each block of a hot prefix that is replicated to it.
+"""A hot prefix is replicated to a pool only if that has this many cold or empty blocks per block of the prefix.
 
-Reservations for incoming transfers (grants) may occupy half of a prefill pool, and those of requests must still fit beside the
-replica's.
+The margin is needed because incoming transfers may reserve only half of a prefill pool, and the transfers for requests must still
+fit beside that of the replica.
 """
 
 _SAMPLE_SIZE = 4096

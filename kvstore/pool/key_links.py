@@ -16,8 +16,8 @@ from kvferry.kvstore.pool.key_map import create_key_map
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
-# The table that maps a block's key to its keys on other ranks drops blocks that are not stored, but only above this size. That
-# leaves time for a block that was just looked up to be computed and stored.
+# The table that maps a block's key to its keys on the other ranks is pruned only above this many entries. Pruning drops the keys
+# that the pool does not store, so this leaves time for a block that was just looked up to be computed and stored.
 _MIN_LINKS = 1 << 16
 # How many of the engine's own block hashes are remembered. They only serve to locate blocks in the GPU cache, so recent ones
 # suffice. This many cover 8 million tokens, in 21 MB.
@@ -39,7 +39,9 @@ class RankGroup:
 
 
 class KeyLinks:
-    """Maps one pool's block keys to the other ranks' keys and the engine's hashes. Only the first rank's pool stores any.
+    """Maps a block's key on an engine's first rank to its keys on the other ranks, and to the engine's own hash of it.
+
+    Every rank's pool has an instance, but only that of the first rank keeps the mappings.
 
     Attributes:
         is_stored: Returns whether the pool stores a key's block. Mappings of keys that it does not store are dropped over time.
@@ -87,11 +89,14 @@ class KeyLinks:
         return tuple(BlockKey(row[at : at + KEY_BYTES]) for at in range(0, len(row), KEY_BYTES))
 
     def find_engine_hashes(self, keys: Sequence[BlockKey]) -> tuple[bytes, ...]:
-        """Return the engine's hashes of those blocks for which they are known."""
+        """Translate kvferry's block ``keys`` to the inference engine's own block hashes, omitting those that are unknown."""
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
 
     def _link_ranks(self, keys: Sequence[BlockKey], rows: Sequence[bytes]) -> None:
-        """Record blocks' keys on the other ranks. Two old entries are checked for expiry per new one, to bound the table."""
+        """Map each of the first rank's block ``keys`` to its entry in ``rows``, the same block's keys on the other ranks.
+
+        To bound the table, up to two old entries are examined per new one, and dropped if the pool does not store their blocks.
+        """
         if rows and not self._rank_keys:
             self._rank_keys = create_key_map(len(rows[0]))
         table = self._rank_keys

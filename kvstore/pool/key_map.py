@@ -35,7 +35,7 @@ class KeyMap:
         return self._values.get(key)
 
     def put(self, key: BlockKey, value: bytes = b"") -> None:
-        """Set a key's value. A key that is present keeps its position."""
+        """Set a key's value. A new key becomes the newest entry, and an existing one keeps its place in the insertion order."""
         self._values[key] = value
 
     def append_all(self, keys: Sequence[BlockKey], values: Sequence[bytes]) -> None:

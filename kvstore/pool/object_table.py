@@ -93,7 +93,7 @@ class ObjectTable(BlockTable):
         return taken
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        # Skip the per-block check if the whole pool is empty, as one that serves only KV hand-offs usually is.
+        # Skip the per-block check if all blocks are empty. That is usual in a pool that only serves hand-offs and caches nothing.
         return len(self._empty) == len(self.slots) or self._empty.has(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
@@ -174,7 +174,7 @@ class ObjectTable(BlockTable):
         self.quotas.check_invariants(self.slots)
 
     def _assign(self, owner: OwnerId, taken: Sequence[BlockId], namespace: Namespace) -> None:
-        """Make the owner the writer of empty blocks."""
+        """Mark the empty blocks ``taken`` as allocated to ``owner`` for writing, and count them toward the namespace's quota."""
         owned = BlockState.OWNED
         self.quotas.take(namespace, len(taken))
         self._move_count(len(taken), BlockState.FREE, owned)
@@ -185,7 +185,7 @@ class ObjectTable(BlockTable):
             entry.namespace = namespace
 
     def _add_reader(self, entries: Sequence[Block]) -> None:
-        """Count a new holder of shared blocks, and exempt those that were cached from eviction."""
+        """Add a reader's reference to each of these stored blocks, and take those that were unused out of the eviction queues."""
         leased = BlockState.LEASED
         cached = []
         for entry in entries:
@@ -223,9 +223,9 @@ class ObjectTable(BlockTable):
         return cached
 
     def _free_unsealed(self, hold: Hold) -> None:
-        """Free all of an owner's blocks, none of which may have a key.
+        """Free the blocks of an owner, such as a request, that has none of them in the prefix cache.
 
-        Such blocks cannot be shared, so all have the same state.
+        No other owner can be using such blocks, so they all have the same state, and the counts by state are updated in one step.
         """
         entries = self.slots
         free = BlockState.FREE
@@ -241,8 +241,9 @@ class ObjectTable(BlockTable):
 
     def _return_to_cache(self, hold: Hold, now: float) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        # The owner's leading blocks that came from the prefix cache take a faster path, because they all have keys. That is not
-        # certain if several owners wrote them together, or if they were deleted from the cache meanwhile.
+        # The leading blocks that the owner found in the prefix cache are still stored there, so they only need their reference
+        # counts lowered. Skip that shortcut if they may not be stored: if several owners write them together, or some were
+        # deleted from the cache meanwhile.
         num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared
         entries = [self.slots[block] for block in hold.blocks[num_stored:]]
         keys = hold.keys

@@ -27,9 +27,11 @@ _ABSENT = len(SIZE_FACTORS)
 # Hit ratios are predicted by simulating scaled-down pools on a sample of keys. The one that represents the pool's actual size
 # holds at most this many keys.
 _MAX_SAMPLED = 256
-# The simulated pools evict in batches, whenever the new keys amount to this fraction of the one that represents the real pool.
+# Hit ratios are predicted by simulating scaled-down pools of several sizes. These evict in batches, whenever the keys added since
+# the last batch exceed this fraction of the real pool's scaled-down size.
 _BATCH_FRACTION = 1 / 32
-# A key's eviction score falls by this fraction for each key added after it, so that the oldest of equal keys is evicted first.
+# This tiny factor breaks ties between equal eviction scores in the simulated pools. Older keys score slightly lower, so that they
+# are evicted first.
 _TIE_BREAK = 1e-13
 _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
@@ -73,7 +75,11 @@ class HitPredictor:
             self.add_sampled(list(zip(map(_get_key, sampled), classes, times, strict=True)), num_protected)
 
     def add_sampled(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
-        """Add blocks to the simulated pools, given the key, reuse class and release time of each sampled block."""
+        """Add newly evictable blocks to the simulated pools from which hit ratios at other pool sizes are predicted.
+
+        ``sampled`` has each block's key, its class in the eviction policy, and the time of its last use. ``num_protected`` blocks
+        of the real pool are protected from eviction.
+        """
         keys, classes, times = zip(*sampled[-self._size :], strict=True)
         rows = np.array(list(map(self._find_row, keys)))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
@@ -93,11 +99,17 @@ class HitPredictor:
         self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
-        """Record a lookup, of which the real pool has the first ``num_found`` keys. Passing the ``found`` blocks is faster."""
+        """Replay a prefix lookup in the simulated pools of other sizes. The real pool had its first ``num_found`` keys.
+
+        ``found`` may give the blocks of those keys, which saves hashing the keys that are known not to be sampled.
+        """
         self.count_sampled(self.select_sampled(keys, found), len(keys), num_found, now)
 
     def select_sampled(self, keys: Sequence[BlockKey], found: Sequence[Block]) -> list[BlockKey]:
-        """Return the keys of a prefix that are in the simulation's sample. ``found`` are its leading stored blocks."""
+        """Return those of a prompt's block ``keys`` that are sampled to simulate pools of other sizes.
+
+        ``found`` has the stored blocks of the leading keys, which saves hashing the keys that are known not to be sampled.
+        """
         sampled = list(map(_get_key, self._select_blocks(found)))
         return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
 

@@ -77,12 +77,13 @@ class Prefixes:
     def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
         blocks: list[Block] = []
         ids: list[BlockId] = []
-        # The remembered runs of keys (segments) that this lookup has matched, each by the ID of its first block.
+        # Earlier lookups are cached in segments of consecutive block keys. This set has the first block ID of each segment that
+        # matched, to detect keys that occur twice in the prompt.
         matched: set[int] = set()
         unmatched: list[BlockKey] = []
         gaps: list[int] = []
-        # Keep matching cached runs of keys after one differs, because conversations with one system prompt diverge in the middle
-        # of a run.
+        # Compare the keys with cached results of earlier lookups, one fixed-size segment at a time. Continue after a mismatch:
+        # the segment in which a shared system prompt ends differs between conversations, but later ones may match again.
         for first in range(0, len(keys), _SEGMENT_BLOCKS):
             part = keys[first : first + _SEGMENT_BLOCKS]
             segment = self._find_segment(part)
@@ -111,7 +112,10 @@ class Prefixes:
         return segment if segment is not None and segment.keys == keys else None
 
     def _overlaps(self, keys: Iterable[BlockKey], firsts: set[int]) -> bool:
-        """Return whether any of ``keys`` occurs in the cached runs of keys that start at the blocks ``firsts``."""
+        """Return whether any of ``keys`` also occurs in a cached segment (consecutive block keys) that a lookup has matched.
+
+        ``firsts`` has the ID of each matched segment's first block.
+        """
         segments = [self._segment_of[block.id] for block in filter(None, map(self._stored.get, keys))]
         return any(segment.ids[0] in firsts for segment in filter(None, segments))
 

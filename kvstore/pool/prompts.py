@@ -59,7 +59,8 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
     Blocks that other pinned prefixes share stay pinned.
 
     Returns:
-        The number of blocks affected, including those that a longer pinned prefix keeps.
+        The number of blocks pinned or unpinned. If an unpinned prefix is part of a longer pinned one, its length is returned,
+        although its blocks stay pinned.
 
     Raises:
         InvalidRequestError: Several keys match.
@@ -95,9 +96,10 @@ def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
 def evictable(
     stored: Mapping[BlockKey, Entry], digits: str, count_branches: Callable[[BlockKey], int] | None = None
 ) -> BlockKey | None:
-    """Return the first unshared key of the prefix whose last key starts with ``digits``, or None if no key matches.
+    """Return the key from which a cached prefix can be evicted without removing blocks that other prefixes share.
 
-    ``count_branches`` returns the number of blocks that directly extend a key, which saves a scan.
+    The prefix is the one whose last key starts with the hex ``digits``. Returns None if there is none. ``count_branches`` returns
+    the number of blocks that directly extend a key, which saves a scan.
 
     Raises:
         InvalidRequestError: Several keys match.
@@ -182,11 +184,10 @@ def named(stored: Collection[BlockKey], digits: str) -> BlockKey | None:
 
 
 def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool], ends: Container[BlockKey] = ()) -> BlockKey:
-    """Walk from ``key`` towards the root and return the earliest block that no other prefix shares.
+    """Return the key of the first block that belongs only to the prefix ending at ``key``, just after its last branch point.
 
-    Args:
-        counts: Selects the blocks to consider when looking for branches.
-        ends: Last keys of other prefixes. These count as shared even without a branch.
+    Only blocks that the predicate ``counts`` accepts can form a branch. ``ends`` has the last keys of other prefixes, which count
+    as branch points too.
     """
     num_children = Counter(block.parent for block in stored.values() if counts(block))
     return _find_stem(stored, key, lambda parent: 2 if parent in ends else num_children[parent])

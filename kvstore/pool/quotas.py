@@ -42,14 +42,17 @@ class Quotas:
         self._blocks[get_tenant(namespace)] += blocks
 
     def give_back(self, namespace: Namespace, blocks: int) -> None:
-        """Subtract ``blocks`` from a namespace's usage."""
+        """Subtract the number ``blocks`` from the block count that is charged to the quota of the namespace's tenant."""
         tenant = get_tenant(namespace)
         self._blocks[tenant] -= blocks
         if not self._blocks[tenant]:
             del self._blocks[tenant]
 
     def claim(self, namespace: Namespace, blocks: Iterable[Block]) -> None:
-        """Reassign blocks to a namespace. Blocks received from a peer have none until a request uses them."""
+        """Charge ``blocks`` to this namespace's quota instead of their previous one's.
+
+        Blocks that were received from a peer belong to no namespace until a request uses them.
+        """
         moved = [block for block in blocks if block.namespace != namespace]
         if moved:
             self.uncharge(moved)

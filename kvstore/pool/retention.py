@@ -16,7 +16,8 @@ __all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
 MAX_RETAINED_FRACTION = 0.5
 """The fraction of a pool, or of a disk tier, that tenants without a quota may together ask to protect from eviction."""
 
-_Group = tuple[Namespace, float]  # Retained blocks are grouped by tenant and deadline.
+# The (tenant, deadline) by which blocks that requests asked to keep are grouped, so that a whole group expires at once.
+_Group = tuple[Namespace, float]
 
 
 class Retained:
@@ -41,7 +42,10 @@ class Retained:
         return block in self._group_of
 
     def add(self, blocks: Iterable[Block]) -> None:
-        """Queue released blocks until their ``retained_until``. ``blocks`` lists children before parents."""
+        """Track blocks that are no longer in use, but are protected from eviction until their ``retained_until`` time.
+
+        ``blocks`` must list children before parents.
+        """
         for (namespace, deadline), run in groupby(blocks, attrgetter("namespace", "retained_until")):
             tenant = get_tenant(namespace)
             added = dict.fromkeys(run)
@@ -69,9 +73,9 @@ class Retained:
                 del self._counts[tenant], self._tenants[tenant]
 
     def take_first(self, count: int, tenant: Namespace | None = None) -> list[Block]:
-        """End the retention of up to ``count`` blocks with the earliest deadlines, and return them.
+        """End the eviction protection of up to ``count`` blocks with the earliest deadlines, and return them.
 
-        ``tenant`` limits the choice.
+        If ``tenant`` is given, only that tenant's blocks are considered.
         """
         queue = self._deadlines if tenant is None else self._tenants.get(tenant)
         taken: list[Block] = []
@@ -96,7 +100,8 @@ class Retained:
             if (excess := sum(counts.values()) - max_blocks) <= 0:
                 break
             largest = max(counts, key=counts.__getitem__)
-            # Take at most an eighth of this tenant's blocks at a time, because another tenant may then retain the most.
+            # The tenant with the most protected blocks loses protection first. Take at most an eighth of its blocks before
+            # comparing again, so that tenants of similar size share the loss.
             taken += self.take_first(min(excess, -(-counts[largest] // 8)), largest)
         return taken
 

@@ -39,7 +39,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def count_available(self) -> int:
-        """Return the number of free blocks without a hard pin."""
+        """Return how many blocks can be allocated now: the empty ones, and the unused cached ones that have no hard pin."""
 
     @abstractmethod
     def count_kept(self) -> int:
@@ -47,7 +47,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def count_protected(self) -> int:
-        """Return the number of cached blocks that are pinned or retained."""
+        """Return how many cached blocks are protected from eviction, by a pin or because a request asked to keep them."""
 
     @abstractmethod
     def count_retained(self) -> int: ...
@@ -55,7 +55,8 @@ class BlockTable(ABC):
     @abstractmethod
     def count_idle(self, step: int, now: float, seconds: float) -> int: ...
 
-    # The following methods look up keys. Repeating a lookup with the same tuple is O(1) until the tree changes.
+    # The following methods look up block keys in the prefix cache. Passing the same tuple of keys again takes O(1), until a block
+    # is stored or removed.
 
     @abstractmethod
     def count_prefix(self, keys: tuple[BlockKey, ...]) -> int: ...
@@ -109,7 +110,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
-        """Allocate specific empty blocks."""
+        """Allocate exactly these ``blocks`` to ``owner``, for an engine that chooses block IDs itself. They must be empty."""
 
     @abstractmethod
     def store(
@@ -166,7 +167,10 @@ class BlockTable(ABC):
 
     @abstractmethod
     def unlink(self, blocks: list[Block]) -> None:
-        """Remove held blocks from the tree, children before parents. They become empty when they are released."""
+        """Remove blocks that are still in use from the prefix cache, so that lookups no longer find them.
+
+        They are freed when their owners release them. ``blocks`` must list children before parents.
+        """
 
     @abstractmethod
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool: ...

@@ -41,7 +41,8 @@ class Tree:
         self.tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
         self.anchors: dict[BlockKey, BlockKey] = {}
         self.journal = Journal()
-        # One child of each parent key. The few parents that have several are also in forks.
+        # Maps a block's key to one block that directly follows it in a prefix. If several do, which is rare, self.forks lists
+        # them all.
         self._child: dict[BlockKey, Block] = {}
         # Maps the last key of each stored window or state (a tail) to the last key of its prefix.
         self._boundaries: dict[BlockKey, BlockKey] = {}
@@ -51,9 +52,9 @@ class Tree:
         return self.forks.get(key) or ((child,) if (child := self._child.get(key)) else ())
 
     def add(self, entries: Iterable[tuple[Block, BlockKey, BlockKey | None, int]]) -> None:
-        """Add blocks to the tree, each given as (block, key, parent key, index among its owner's blocks).
+        """Add blocks to the prefix tree, each given as (block, key, preceding block's key, index in its owner's block list).
 
-        An entry is skipped if another block has its key, or if the block already has a parent.
+        An entry is skipped if a different block is already stored under its key, or if its block is already linked to a parent.
         """
         stored = self.stored
         leaves = self.leaves
@@ -165,7 +166,7 @@ class Tree:
         return dict(reversed(found.items()))
 
     def check_invariants(self, keyed: Sequence[Block]) -> None:
-        """Raise AssertionError unless the indexes describe exactly the blocks ``keyed``."""
+        """Raise AssertionError unless the tree's links agree with ``keyed``, all of the pool's blocks that have a key."""
         check_invariant(self.stored == {block.key: block for block in keyed}, "each key must map to its block")
         parents = Counter([block.parent for block in keyed if block.parent is not None])
         forks = {key: len(children) for key, children in self.forks.items()}

@@ -10,8 +10,8 @@ from __future__ import annotations
 from bisect import bisect
 
 _EPOCHS_PER_POOL = 64
-# The *debt* is the hits that LRU would have had minus the policy's, in multiples of the pool size. LRU takes over above
-# _MAX_DEBT. The policy's past gains can offset at most _MAX_CREDIT.
+# The *debt* is how many more block hits LRU would have had than the adaptive policy, divided by the pool size. Eviction falls
+# back to LRU while it exceeds _MAX_DEBT. It never drops below -_MAX_CREDIT, so past gains cannot delay that for long.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
 # The number of hits by which the learned policy lags behind LRU is reduced by these amounts for each LRU hit and for each block
@@ -37,7 +37,8 @@ class LruGuard:
         self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
         # Uses of prefixes (visits) are numbered, and grouped into consecutive epochs. This has each epoch's first visit number.
         self._starts = [0]
-        self._counts = [0]  # For each group of consecutive prefix uses (epoch), the number of blocks whose latest use is in it.
+        # The simulated LRU order is divided into periods (epochs). This counts the blocks that were last used in each.
+        self._counts = [0]
         self._end = 1
         self._debt = 0.0
         self._num_unreplaced = 0
@@ -52,11 +53,18 @@ class LruGuard:
         return not self._has_replaced or self._num_unreplaced > _MAX_UNREPLACED * self._size
 
     def count_missed(self, num_blocks: int) -> None:
-        """Record that a lookup wanted evicted blocks."""
+        """Count evicted blocks that a lookup has missed.
+
+        If clients store too few of them again, eviction falls back to LRU, because a wrong eviction then loses all later hits.
+        """
         self._num_unreplaced = min(self._num_unreplaced + num_blocks, self._size)
 
     def count_replaced(self, num_blocks: int) -> None:
-        """Record that evicted blocks have been stored again."""
+        """Count evicted blocks that clients have stored again.
+
+        This shows that a wrong eviction is repaired after a miss, which is a condition for evicting by predicted reuse instead of
+        by LRU.
+        """
         self._has_replaced = True
         self._num_unreplaced = max(self._num_unreplaced - 2 * num_blocks, -self._size)
 
@@ -72,7 +80,10 @@ class LruGuard:
         self._debt -= _FORGIVEN_PER_BLOCK * num_blocks
 
     def supersede(self, visit: int, num_blocks: int) -> None:
-        """Remove blocks from their old position in the simulated LRU order, ``visit``, because they are being used again."""
+        """Remove blocks that are being used again from their old position in the simulated LRU order.
+
+        ``visit`` is the sequence number of their previous use.
+        """
         if (epoch := bisect(self._starts, visit) - 1) >= 0:
             self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
 
@@ -100,7 +111,8 @@ class LruGuard:
         while len(counts) > 1 and (not counts[0] or sum(counts) - counts[0] >= self._size):
             del starts[0]
             del counts[0]
-        # Merge neighboring groups of uses (epochs) to bound their number, which grows as reuse empties old ones.
+        # Blocks are counted by the period (epoch) of their last use. Reuse moves them to the newest epoch and leaves many old
+        # ones nearly empty, so merge small neighbors to keep the list short.
         if len(counts) > 4 * _EPOCHS_PER_POOL:
             for epoch in reversed(range(1, len(counts))):
                 if counts[epoch - 1] + counts[epoch] <= self._epoch_blocks:

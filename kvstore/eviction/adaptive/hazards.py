@@ -35,8 +35,9 @@ _GOLDEN_RATIO = 0.6180339887498949
 # Without data, a block has this chance of reuse in every age bin. Bins for older blocks span more time, so those blocks promise
 # fewer hits per second, and the policy starts out as LRU.
 _PRIOR_HAZARD = 0.05
-# Reuse probabilities are refined in three passes: over all ages, over ages within a factor of four, and per age bin. Each pass
-# has weights for the bins, and the number of reuses that it needs to outweigh the previous estimate.
+# A block's chance of reuse is estimated in three passes, which pool the observations of all ages, of ages within a factor of
+# four, and of a single age bin. Each entry of _STEPS has the weights with which a pass pools the age bins, and the number of
+# observed reuses at which its data counts as much as the previous estimate.
 _BINS = np.arange(_NUM_BINS)
 _STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4).clip(0), 4.0), (np.eye(_NUM_BINS), 16.0))
 
@@ -86,7 +87,8 @@ class ReuseModel:
         self._num_releases += 1
         if class_ not in self._seen:
             neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
-            # A new class uses the estimates of its nearest known class until the next fit.
+            # This class of blocks has no observations yet. Until the model is refitted, it borrows the predicted hit rates of the
+            # observed class with the nearest index.
             self.values[int(class_)] = self.values[int(neighbor)]
             self._seen.add(class_)
             self._next_fit = 0
@@ -141,17 +143,19 @@ class ReuseModel:
         return values
 
     def fit_lifetimes(self, room: int, now: float) -> Floats:
-        """Return how many seconds to keep each class of blocks, in a cache with room for ``room`` released prefixes.
+        """Return how many seconds to keep each class of blocks (those with similar past use) after a request has used them.
 
-        All lifetimes are 0 if every prefix that still awaits reuse fits. A class that has never been observed gets the lifetime
-        of an observed class with a nearby index.
+        The lifetimes are chosen so that a cache would keep about ``room`` of the recorded prefixes that have not been reused yet.
+        If all of those fit, no class needs priority, and all lifetimes are 0. A class without observations gets the lifetime of
+        an observed class with a nearby index.
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:
             return np.zeros(len(self.values))
         seen = np.array(sorted(self._seen), np.intp)
         rows = seen[:-1].searchsorted(np.arange(len(self.values)))
-        # Take the running minimum over age: a block is evicted once its value is too low, even if that would rise later.
+        # Take the running minimum of the expected hit rate over a block's age. The block is evicted as soon as that rate is too
+        # low, so a higher rate at a later age cannot save it.
         lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(seen, now)), axis=1)
         values = lowest[rows[self._classes[waiting]], _find_bins(now - self._times[waiting])]
         lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]

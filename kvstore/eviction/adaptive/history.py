@@ -24,11 +24,11 @@ __all__ = ["SHAPE", "History", "Visit"]
 
 class _Kind(IntEnum):
     REUSED = 0
-    """Blocks that were used before."""
+    """Blocks that an earlier request has used too, and that this request does not extend as a conversation's next turn."""
     EXTENDED = 1
-    """Most of an earlier prompt, and the new blocks that continue it: the next turn of a session."""
+    """A conversation's next turn: blocks that repeat most or all of an earlier prompt, and the new blocks after them."""
     BRANCH = 2
-    """New blocks that continue no prompt, although they may follow a shared prefix."""
+    """New blocks that are not the next turn of a known conversation. They may follow a shared prefix, such as a system prompt."""
     LAST = 3
     """The last of a prompt's new blocks, which the next turn of a chat often rewrites."""
     TAIL = 4
@@ -38,15 +38,17 @@ class _Kind(IntEnum):
 # To predict reuse, blocks are classified by their conversation's number of turns, the pause between its turns, and the number of
 # blocks. These are the bin edges of the three features.
 _TURN_EDGES = (1, 2, 3, 5, 9, 17, 33, 65)
-_PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # Pauses between turns are in seconds.
-_LENGTH_EDGES = (2, 8, 32, 128, 512)  # Lengths are in blocks.
+# These bin edges classify blocks by the pause between their conversation's turns, in seconds.
+_PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)
+_LENGTH_EDGES = (2, 8, 32, 128, 512)  # These bin edges classify a range of blocks by how many blocks it has.
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
-# Uses closer together than this count as one, because a load from a lower tier releases its blocks just before the waiting
-# request acquires them.
+# Two uses of a block within this time count as one. Otherwise, restoring a block from a lower tier and then handing it to the
+# waiting request would look like a reuse.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
-# The history remembers 2.5 times the pool's number of keys, plus this many. An evicted key takes 8 bytes in the native core.
+# The last use is remembered for this many block keys, plus 2.5 per block of the pool. That includes evicted blocks, whose keys
+# take 8 bytes each in the C++ extension.
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
@@ -56,8 +58,9 @@ _MIN_GRADUAL_BLOCKS = 1 << 17
 # After the latest sign that a pool stores client values (multi-block byte strings that are useless unless whole), the policy
 # keeps assuming so for at least this many uses of prefixes.
 _MIN_VALUE_VISITS = 4096
-# The policy infers that a pool stores multi-block client values, and not KV, after this many misses that ask only for the first
-# of several blocks. At most _MAX_SIGN_GAP uses of prefixes may lie between two such misses.
+# A client that reads a value (a byte string that spans several blocks) first asks for its first block alone, unlike a KV lookup.
+# After this many cache misses of that form, each within _MAX_SIGN_GAP uses of the cache of the previous one, the eviction policy
+# assumes that the pool stores values.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
@@ -193,9 +196,10 @@ class History:
         return self._visits.get_class(self.find_visits((key,))[0])
 
     def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
-        """Split a released prefix where its blocks' history of use differs, and count the reuses.
+        """Split a prefix that a request has finished with into ranges of blocks that have the same history of use.
 
-        The new blocks of a conversation's next turn stay in one part with its earlier turns.
+        Blocks that were used before are reported to the model that predicts reuse. The new blocks of a conversation's next turn
+        stay in one range with its earlier turns.
         """
         parts: list[_Part] = []
         before = None
@@ -220,7 +224,8 @@ class History:
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
                     size += parts.pop().num_blocks
                 elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
-                    # A value's first block was read on its own just before, so merge it with the rest of the value.
+                    # A client reads the first block of a multi-block value before the others, so that block has a separate
+                    # history of use. Merge it with the others, so that the whole value gets one eviction priority.
                     size += parts.pop().num_blocks
                 parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
@@ -232,10 +237,11 @@ class History:
         return parts
 
     def _is_value(self, past: Visit) -> bool:
-        """Return whether the blocks of the earlier use ``past`` should count as one client value, which is useless unless whole.
+        """Return whether to treat the blocks of the earlier use ``past`` as one value, a client's multi-block byte string.
 
-        Call this when only their first key is requested again, as happens when a client reads a value. Several such requests in
-        close succession make the policy assume that the pool stores values instead of KV.
+        Call this when only the first of those blocks is requested again, which is how a client starts to read a value. After
+        several such requests in close succession, the eviction policy assumes that the pool stores values instead of KV, and
+        gives all blocks of a value one priority.
         """
         if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
             self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1
@@ -245,9 +251,10 @@ class History:
         return self.has_values
 
     def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
-        """Report a reuse of blocks to the reuse model, except for blocks that were already counted when a lookup missed them.
+        """Tell the model that predicts reuse that blocks of the earlier use ``past`` have been used again.
 
-        Return their conversation's updated number of turns, and its mean pause between turns in seconds.
+        Blocks whose reuse was already reported when a lookup missed them are skipped. Returns the updated number of turns of the
+        blocks' conversation, and its mean pause between turns in seconds.
         """
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
         num_counted = 0 if is_hit else min(num_blocks, past.num_missed)
@@ -273,7 +280,10 @@ class History:
 
 
 def _count_repeats(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Run-length encode the IDs of the last uses of a prefix's blocks. An unknown ID (0) counts as the next known one."""
+    """Run-length encode ``numbers``, the sequence number of each block's last use, as (number, count) pairs.
+
+    Blocks whose last use is unknown (0) join the run that follows them, if there is one.
+    """
     repeats: list[tuple[int, int]] = []
     for number, run in groupby(numbers):
         num_keys = len(list(run))

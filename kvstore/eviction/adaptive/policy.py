@@ -23,8 +23,8 @@ from kvferry.kvstore.native_pool import Ranking, Table
 
 __all__ = ["Adaptive"]
 
-# The policy's clock advances by at least this much whenever a request releases blocks, so that it can learn from a trace with
-# coarse timestamps.
+# The eviction policy's clock advances by at least this much whenever a request releases blocks. Requests of a replayed trace with
+# coarse timestamps would otherwise seem simultaneous, and the policy could not learn the time until reuse.
 _MIN_TICK_SECONDS = 0.01
 # The eviction score of a new block that the disk or object tier has yet to copy. It exceeds any predicted score (in hits per
 # second), so such a block is evicted last.
@@ -46,8 +46,8 @@ class Adaptive(Policy):
         self._now = 0.0
         self._num_spared = 0
         self._num_evicted = 0
-        # For each recent eviction, the number of blocks evicted before it, and its time. They show which new blocks have
-        # outlasted enough evictions for a lower tier to copy them.
+        # New blocks are protected until a certain number of others have been evicted, so that a lower tier can copy them. To tell
+        # when that is, each recent eviction is recorded as (total blocks evicted before it, time).
         self._evictions: deque[tuple[int, float]] = deque()
         self._spared_since = 0.0
 
@@ -150,9 +150,9 @@ class Adaptive(Policy):
         self._history.guard.num_cached = num_cached
 
     def _follow_evictions(self, count: int) -> None:
-        """Count an eviction that is about to begin.
+        """Record that ``count`` blocks are about to be evicted, and update which new blocks are exempt from eviction.
 
-        First end the protection of new blocks that have outlasted enough evictions for a lower tier to copy them.
+        A new block is exempt until ``_num_spared`` others have been evicted, which gives the disk or object tier time to copy it.
         """
         while self._evictions and self._num_evicted - self._evictions[0][0] >= self._num_spared:
             self._spared_since = self._evictions.popleft()[1]

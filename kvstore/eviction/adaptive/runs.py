@@ -23,18 +23,20 @@ Estimator = Callable[[NDArray[np.intp], NDArray[np.float64]], NDArray[np.float64
 _get_key = attrgetter("key")
 _get_parent = attrgetter("parent")
 _MIN_RANKED = 64
-# The eviction score of a run of blocks rises by this fraction with the sequence number of its last use, so that the oldest of
-# otherwise equal runs is evicted first.
+# This tiny factor breaks ties between equal eviction scores. Blocks that were used later score slightly higher, so that the
+# oldest are evicted first.
 _TIE_BREAK = 1e-13
 
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """Consecutive cached blocks that were last used together. ``anchors`` are the keys of their parents outside the run.
+    """Consecutive cached blocks that were last used together, and that share one eviction score.
 
-    When a request takes the blocks from the cache, they move from ``blocks`` to ``acquired``, which is cleared if any of them
-    joins another run. When the request releases them, this object is reused, which saves updating each block on every turn of a
-    conversation.
+    ``anchors`` are the keys of the blocks outside this run that directly precede one of its blocks in a prefix.
+
+    While a request is using the blocks, they are listed in ``acquired`` instead of ``blocks``. When it has finished, this object
+    is reused for them, which saves updating each block on every turn of a conversation. If one of them joins another run first,
+    ``acquired`` is cleared to prevent that reuse.
     """
 
     visit: Visit
@@ -51,13 +53,16 @@ class Runs:
     """
 
     def __init__(self, num_blocks: int) -> None:
-        # Maps each block to the group of blocks (run) with which it was last cached. The entry stays after it leaves the cache.
+        # Maps each block to its run, the consecutive blocks with which it was last used. The entry stays while a request uses the
+        # block, so that the same run object can take it back afterwards.
         self._run_of: dict[Block, _Run] = {}
         self._num_blocks = 0
         # For each block key, the number of cached runs that continue its prefix. A block that has any cannot be evicted yet.
         self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
-        self._cut: _Run | None = None  # The run of blocks from which the latest eviction took its last block.
+        # The run (blocks that were last used together) that was evicted from most recently. If some of its blocks remain, the
+        # next eviction can take them first.
+        self._cut: _Run | None = None
         # The following arrays have one element per run (consecutive blocks that were last used together), so that NumPy can rank
         # all runs at once.
         self._classes = np.zeros(num_blocks, np.intp)
@@ -106,10 +111,10 @@ class Runs:
             self._shrink_run(run, [block for block in run.blocks if block not in removed])
 
     def evict(self, count: int, estimate_values: Estimator, *, finishes_runs: bool) -> list[Block]:
-        """Evict and return the ``count`` blocks that promise the fewest hits.
+        """Evict and return the ``count`` blocks with the lowest expected hit rate.
 
-        If ``finishes_runs`` is set, first evict the rest of the run of blocks that the previous call evicted in part, because a
-        partial client value is useless.
+        If ``finishes_runs`` is set and the previous call evicted only part of a run (blocks that were last used together), the
+        rest of that run goes first. This is for clients' multi-block values, which are useless once a block is missing.
         """
         evicted: list[Block] = []
         if finishes_runs and self._cut is not None and self._cut.blocks:
@@ -118,7 +123,8 @@ class Runs:
             self._evict_in_order(self._rank(num_ranked, estimate_values), count, evicted)
             if len(evicted) == count:
                 return evicted
-        # Evict the remaining runs in any order. Each is another's parent, which happens only if keys form a cycle.
+        # A run of blocks is normally evicted only after the runs that extend its prefix. If block keys form a cycle, no run in it
+        # ever qualifies, so evict what remains in any order.
         while self._runs and len(evicted) < count:
             evicted += self._take(self._runs[-1], min(count - len(evicted), len(self._runs[-1].blocks)))
         return evicted
@@ -149,7 +155,7 @@ class Runs:
                 return
 
     def _take(self, run: _Run, num_blocks: int) -> list[Block]:
-        """Remove and return the last blocks of a run, children first."""
+        """Remove the last ``num_blocks`` from a run of consecutive cached blocks, and return them in reverse token order."""
         taken = run.blocks[: -1 - num_blocks : -1]
         del run.blocks[len(run.blocks) - num_blocks :]
         self._num_blocks -= len(taken)
@@ -160,10 +166,10 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Remove the blocks at the start of ``blocks[first:]`` from the eviction order in bulk, and return their number.
+        """Remove several blocks from the eviction order at once, starting at ``blocks[first]``, and return their number.
 
-        This fast path applies only if they are at least the first half of one run (blocks that were last used together).
-        Otherwise it returns 0.
+        This fast path requires that they match the start of one run (consecutive blocks that were last used together), and cover
+        at least half of it. Otherwise nothing is removed, and the result is 0.
         """
         run = self._run_of[blocks[first]]
         leading = blocks[first : first + len(run.blocks)]

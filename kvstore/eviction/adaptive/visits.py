@@ -60,7 +60,7 @@ class VisitLog:
         self._records = np.empty(capacity * _RECORD.size, np.uint8).data
 
     def append(self, visit: Visit) -> None:
-        """Store the record of a use of blocks under the next sequence number."""
+        """Give ``visit``, one request's use of consecutive blocks, the next sequence number and add it to the log."""
         self.latest += 1
         visit.number = self.latest
         self.update(visit)
@@ -69,9 +69,9 @@ class VisitLog:
         _RECORD.pack_into(self._records, visit.number % self.capacity * _RECORD.size, *_get_fields(visit))
 
     def get_class(self, number: int) -> int:
-        """Return the reuse class of a recorded use, or 0.
+        """Return the class (group with similar past use) that blocks were assigned at the use with this sequence ``number``.
 
-        The disk tier asks for it for each evicted block, so it must be cheap.
+        Returns 0 if the log no longer has that use. This must be cheap, because the disk tier calls it for each evicted block.
         """
         return int(self._read(number)[0]) if self._has(number) else 0
 

@@ -23,13 +23,17 @@ from kvferry.kvstore.pool.table import BlockTable
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
-# An eviction of blocks that match a filter examines only a sample of the prefixes: this many, plus two per block to evict.
+# To bound its time, evict_matching() searches only a sample of the oldest cached prefixes for blocks that its caller's filter
+# accepts. The sample has this many prefixes, plus two per block to evict.
 _MIN_EXAMINED_LEAVES = 4096
 _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this many blocks, to keep the event loop responsive.
 
 
 class NativeTable(BlockTable):
-    """The native core's block table, for a built-in eviction ``policy``. ``holds`` tells which owner writes which blocks."""
+    """Keeps the state of a pool's blocks in kvferry's C++ extension, which supports only the built-in eviction policies.
+
+    ``holds`` is the pool's live mapping from owners, such as requests, to their blocks. It is used to find a block's writer.
+    """
 
     def __init__(self, num_blocks: int, policy: Policy, holds: Mapping[OwnerId, Hold]) -> None:
         self.predictor = HitPredictor(num_blocks, policy)
@@ -121,7 +125,7 @@ class NativeTable(BlockTable):
         return core.allocate(count, hold.blocks[-1] if hold.blocks else -1, hold.namespace, get_tenant(hold.namespace))
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        # Skip the per-block check if the whole pool is empty, as one that serves only KV hand-offs usually is.
+        # Skip the per-block check if all blocks are empty. That is usual in a pool that only serves hand-offs and caches nothing.
         return self._core.num_empty == self._core.size or self._core.are_empty(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
