@@ -142,7 +142,9 @@ class BaseClient:
             raise InvalidRequestError("an embedded sidecar serves only one rank", field="ranks_per_sidecar")
         stored = spec or make_value_spec(_parse_block_bytes(value_block_bytes))
         sharing = plan_sharing(stored, local_rank, ranks_per_sidecar)
-        if spec is None:  # Any number of clients without a spec can share one store pool.
+        if spec is None:
+            # A client without a KVSpec stores only byte values, and attaches in shared mode so that any number of such clients
+            # can use one pool.
             sharing = Sharing(local_rank, local_rank, 1)
         FORK_GUARD.admit_client()
         self._spec = spec
@@ -458,9 +460,10 @@ def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:
 
 
 def _count_slots(layout: Layout, staging_bytes: int | str, num_blocks: int) -> int:
-    """Return the number of staging slots that fit into ``staging_bytes``.
+    """Return how many host staging slots, of one block each, to allocate within ``staging_bytes``.
 
-    The count is capped at the pool size with which a single transfer can already carry all ``num_blocks`` of the cache.
+    One transfer may use 1 / MIN_SLOTS of the slots. The result is therefore capped at MIN_SLOTS times the cache's ``num_blocks``,
+    with which one transfer can carry the whole cache.
     """
     try:
         num_slots = parse_size(str(staging_bytes)) // layout.block_bytes

@@ -50,7 +50,8 @@ __all__ = ["Weights", "WeightsSession"]
 
 K = TypeVar("K")
 
-# Peers compare this layout and fingerprint in the handshake. The blocks are opaque, so any shape of the right size would do.
+# Weights move between sidecars as if they were KV blocks, so they need a KV layout and model fingerprint on which both sides
+# agree. The shape is a placeholder: only the block size matters.
 _LAYOUT = Layout(layers=1, tensors=1, heads=1, head_dim=BLOCK_BYTES // 4, dtype=DType.FLOAT32, block_tokens=1, order=CROSS_LAYER)
 _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
@@ -211,12 +212,16 @@ class WeightsSession(PoolSession):
         raise PeerUnavailableError(f"cannot fetch the weights {handle.version}", why=why, hint="Retry with the latest handle.")
 
     async def _make_room(self, handle: Handle, min_blocks: int = 0) -> Attachment:
-        """Attach to a pool that fits the weights of ``handle``, besides those that this client has published or is reading."""
+        """Attach to the sidecar's weights pool, and have it enlarged if the weights of ``handle`` do not fit.
+
+        They must fit alongside the weights that this client has last published and those that it still has open.
+        """
         held = (handle, self._published_handle, *(opened for opened, _ in self._opened.values()))
         self._min_blocks = max(min_blocks, sum({each.nonce: each.num_blocks for each in held if each is not None}.values()))
         attachment = await self.use()
-        # After a reconnect, the sidecar no longer protects weights that the caller opened earlier and may still be reading.
-        # Requesting a larger pool makes it allocate new memory instead of overwriting them.
+        # The caller may still be reading weights that it opened before a reconnect, but the sidecar now considers their blocks
+        # free. Request a pool one block larger than that one, so that the sidecar allocates new memory instead of overwriting
+        # them.
         lost = (earlier.attached.layout.blocks + 1 for _, earlier in self._opened.values() if earlier is not attachment)
         self._min_blocks = max([self._min_blocks, *lost])
         while attachment.attached.layout.blocks < self._min_blocks:
@@ -234,7 +239,7 @@ def _write(stream: BlockStream, offset: int, tensor: Array) -> None:
 
 
 def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[DeviceEvent]) -> None:
-    """Wait for ``events``, then copy the tensors on several threads."""
+    """Wait for the device ``events``, and then call ``copy(key, tensor)`` for each of ``tensors`` on a thread pool."""
 
     def copy_on_device(key: K, tensor: Array) -> None:
         bind_thread(tensor)

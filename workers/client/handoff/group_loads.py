@@ -43,9 +43,10 @@ def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
 
 
 class GroupCredits(PartlyDirectCredits):
-    """Plans the batches of receive slots, called credits, that fill the blocks in ``tables`` from ``sources``.
+    """Divides the receive of a cache with several groups into batches (credits) that fit into ``max_slots`` staging slots.
 
-    ``ranks`` has the tensor-parallel position of each source.
+    ``tables`` has each cache group's destination block IDs, and ``sources`` are the sending ranks. ``ranks`` has the
+    tensor-parallel position of each source.
 
     Raises:
         LayoutMismatchError: The sources lack some of this rank's shards.
@@ -62,8 +63,9 @@ class GroupCredits(PartlyDirectCredits):
         self._shares = cache.assign(ranks)
         self._has_direct = False
         self._max_slots = max_slots
-        self._round = 1  # This is the number of the next round of requests, or 0 after the last round.
-        self._num_planned = 0  # Earlier rounds have requested this many leading blocks of the first group.
+        # KV is requested in rounds, as the senders write it. This is the next round's number, or 0 once all are planned.
+        self._round = 1
+        self._num_planned = 0  # Requests to the senders have been planned for this many leading blocks of the first cache group.
         # The batches to request next, each as (sender index, requests). A batch may include requests that tell other senders that
         # their KV is not needed.
         self._turns: deque[tuple[int, Sources]] = deque()
@@ -144,8 +146,9 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # Each request declares all blocks as cached on the receiver. The sender then counts the request as 1 / num_segments of
-        # the hand-off, instead of counting blocks, and includes the hand-off's metadata in its reply.
+        # These requests ask for slices of arrays, so the sender cannot tell from block counts when the hand-off is complete.
+        # Declaring all blocks as already cached makes it count each request as 1 / num_segments of the hand-off instead, and
+        # include the hand-off's metadata in its reply.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
@@ -153,12 +156,13 @@ class GroupCredits(PartlyDirectCredits):
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
         # Until the last round of requests, only the senders of the first cache group are asked for KV.
         page_sources = {share.source for share in self._shares if not share.group}
-        # The sources take turns, so that their transfers overlap.
+        # Queue the batches round-robin over the sending ranks, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            # Only the final request to a sender may have the number num_segments - 1, which marks the last segment.
+            # A sender takes the request numbered num_segments - 1 as the hand-off's last. Shift the numbers to end there only in
+            # the final round of requests.
             number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))

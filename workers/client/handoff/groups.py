@@ -166,8 +166,8 @@ class GroupedCache:
         numbers = {form: number for number, form in enumerate(dict.fromkeys(forms), 1)}
         self.views = [numbers[form] for form in forms]
         self._cells = Cells(replace(self.layout, blocks=1))
-        # Slices of the cache arrays are reused, because the host-device copier must look up the memory layout of each new array
-        # object.
+        # Cache the array views that hand-offs copy. The GPU copier remembers addresses and strides per array object, and would
+        # have to compute them again for each new view.
         self._view = lru_cache(_MAX_CACHED_VIEWS)(self._view_units)
         self._assign = lru_cache(_MAX_CACHED_SOURCES)(self._list_shares)
 
@@ -369,9 +369,10 @@ def _view_bytes(rows: Array) -> DevicePages:
 
 
 def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
-    """Choose the staging pool's layout.
+    """Choose the layout of the host staging pool through which a cache with several groups is handed off.
 
-    A slot is a multiple of the largest page, and if possible no larger than a block of the first group.
+    A slot's size is a multiple of the largest unsharded page of any array. If possible, it exceeds neither _SLOT_BYTES nor the
+    size of one block across all arrays of the first cache group.
     """
     largest = max(each.whole_bytes for each in arrays)
     wanted = min(_SLOT_BYTES, sum(each.whole_bytes for each in arrays if not each.group))

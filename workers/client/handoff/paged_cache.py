@@ -233,7 +233,9 @@ class _Handoff(CacheJob):
     def _finish(self, task: asyncio.Task[list[HandoffReport]]) -> None:
         if self._verdict.done():
             self._conclude(task)
-        else:  # The client was closed before the task could start, so the hand-off must be stopped here.
+        else:
+            # The client was closed before this hand-off's asyncio task could start. The task's own clean-up never ran, so stop
+            # the hand-off here.
             self._verdict.add_done_callback(lambda _: self._jobs.loop.call_soon_threadsafe(self._conclude, task))
             self._session.engine.run(self._stop)
 
@@ -262,7 +264,8 @@ class OutgoingHandoff(_Handoff):
         self._num_blocks = num_blocks
         self._num_written = [0] * session.worker.layout.layers
         self._table = np.empty((len(self._num_written), self._num_blocks), np.int64)
-        # The end position and device event of each write() whose blocks have not all been offered to receivers yet.
+        # For each write() call, the index after its last block, and the device event after which its KV is ready. An entry is
+        # dropped once all of its blocks have been made available to receivers.
         self._events: list[tuple[int, DeviceEvent]] = []
         self._metadata = b""
         self._out = Outgoing(terms, lambda reports, error: self._verdict.set_result((reports, error)))
@@ -358,7 +361,8 @@ class IncomingHandoff(_Handoff):
         return self._load.metadata
 
     def _stop(self) -> None:
-        # If the aborted transfer keeps its blocks from being reused, operators see this text as the reason.
+        # An aborted RDMA or NIXL transfer may go on writing, which keeps its blocks from being reused. Operators then see this
+        # error message as the reason.
         what = self._error.what if self._error else f"{self._what} was aborted"
         self._session.engine.receiver.abort(self._load, CancelledByCallerError(what))
 

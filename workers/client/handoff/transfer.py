@@ -37,7 +37,8 @@ __all__ = ["CacheJob", "TransferSession"]
 
 log = logging.getLogger(__name__)
 
-_FLUSH_SECONDS = 1.0  # Closing waits this long, so that the response to the last Pull RPC reaches its receiver.
+# When the client closes, RPCs that it is serving get this long to finish, so that a receiver's last request for KV is answered.
+_FLUSH_SECONDS = 1.0
 
 
 class CacheJob(Job[list[HandoffReport]]):

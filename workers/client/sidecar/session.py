@@ -99,7 +99,9 @@ class PoolSession(Session):
         try:
             await self.wait()
         except asyncio.CancelledError:
-            if self._is_unreachable:  # An error about the missing sidecar explains more than the caller's timeout would.
+            if self._is_unreachable:
+                # The wait was cancelled, as on a timeout, while the sidecar was unreachable. Report that cause instead of the
+                # timeout.
                 self._started.set()  # Remember the failure, so that later calls fail at once instead of waiting for the sidecar.
                 raise self._make_unavailable("Start `kvferry daemon` with this --socket-dir.") from None
             raise

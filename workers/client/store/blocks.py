@@ -47,7 +47,7 @@ __all__ = ["MAX_KEYS", "Blocks", "Named", "StoreSession", "confirm_read", "count
 
 T = TypeVar("T")
 
-MAX_KEYS = 1 << 17  # This many keys keep a call within the size limit of a control message.
+MAX_KEYS = 1 << 17  # The maximum number of block keys in one RPC to the sidecar, which keeps it within the message size limit.
 # A copy of this size takes about a millisecond, so it is not worth two thread switches.
 _MAX_INLINE_BYTES = 8 << 20
 # A read that takes longer than this asks the sidecar to confirm that its blocks were still protected from eviction. The sidecar
@@ -80,7 +80,10 @@ class Named(NamedTuple):
 
 
 class _RejoinError(Exception):
-    """Makes a client attach to its shared pool again under a new engine ID, so that it holds none of its earlier blocks."""
+    """Raised when a client of a shared store pool loses its sidecar connection, to restart the attach loop with a new ID.
+
+    The sidecar tracks block references by that ID (``engine_id``), so the new session inherits none from the old one.
+    """
 
 
 class StoreSession(PoolSession):
@@ -100,8 +103,9 @@ class StoreSession(PoolSession):
     ) -> None:
         layout = replace(spec.layout, order=CROSS_LAYER)
         fingerprint = spec.fingerprint
-        # The WorkerInfo with which this rank attaches if it does not share its pool. Its target address is not empty, which tells
-        # the sidecar to manage the allocation of the pool's blocks.
+        # This rank describes itself to the sidecar with this WorkerInfo if it has a store pool to itself. The "unix:" address in
+        # the `target` field must be there, because the sidecar takes an empty `target` to mean that the worker allocates blocks
+        # itself, and this client needs the sidecar to allocate them.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec
@@ -120,7 +124,8 @@ class StoreSession(PoolSession):
             socket_dir = resolve_socket_dir(self.context.socket_dir)
             try:
                 await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
-            except OverloadedError:  # The sidecar refused to open a pool that another rank uses, so it is too old to share pools.
+            except OverloadedError:
+                # Only a sidecar from a release without pool sharing refuses to open a pool that another rank is using.
                 return False
             except PeerUnavailableError:
                 self._is_unreachable = True

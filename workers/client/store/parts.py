@@ -22,7 +22,9 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["PartClient"]
 
-_MAX_NAMES = 1 << 14  # A lookup sends at most this many unhashed block keys, to stay within the size limit of a control message.
+# A read can include the caller's original, unhashed keys, with which the sidecar finds blocks that earlier kvferry versions
+# stored per rank. It includes at most this many, to stay within the RPC message size limit.
+_MAX_NAMES = 1 << 14
 
 
 class PartClient(Client):

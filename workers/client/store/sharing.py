@@ -40,7 +40,10 @@ class Sharing:
 
 
 def plan_sharing(spec: KVSpec, local_rank: int, ranks_per_sidecar: int) -> Sharing | None:
-    """Return the pool that a rank shares, or None if no other rank of its sidecar holds its heads."""
+    """Describe the store pool that this rank shares with the other ranks on its sidecar that hold the same KV heads.
+
+    Returns None if there are no such ranks.
+    """
     if not isinstance(ranks_per_sidecar, int) or ranks_per_sidecar < 1 or spec.tp_size % ranks_per_sidecar:
         what = f"ranks_per_sidecar must divide tp_size ({spec.tp_size}), got {ranks_per_sidecar!r}"
         raise InvalidRequestError(what, field="ranks_per_sidecar")

@@ -38,7 +38,8 @@ Parts = Sequence[Bytes]
 _MAX_IN_FLIGHT = 8
 _MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
 _MAX_BULK_DELETES = 4096  # Bulk deletes use larger requests, because each request costs a pass over the disk's index.
-# Before a copy of at least this size, queued requests are sent to the sidecar, since the copy takes longer than waking it.
+# Before the client copies a value of at least this size, it flushes its buffered RPCs, so that the sidecar serves them during the
+# copy. For a smaller copy, the overlap is not worth waking the sidecar.
 _MIN_OVERLAP_BYTES = 256 << 10
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
@@ -67,8 +68,11 @@ class Values:
     ) -> None:
         """Store each value under its key in ``heads``, replacing any old value. If one is too large, none is stored.
 
-        ``key_salt`` is the salt of the client's KV block keys. It is sent along so that the pool goes on advertising it. Keys
-        depend on the pool's block size. If that is not the default, ``aliases`` has each value's key at the default size.
+        ``key_salt`` is the salt with which the client hashes tokens into KV block keys. Every write must carry it, because the
+        sidecar reports the salt of the latest request to tools that look up prompts.
+
+        A value's key depends on the pool's block size. If that is not the default size, ``aliases`` has the key that each value
+        would have at the default, which identifies it across pools.
         """
         await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
@@ -113,7 +117,10 @@ class Values:
         return await self._read_each(heads, join, retention)
 
     async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
-        """Copy each value to the start of its buffer, and return its size."""
+        """Copy the value under each key in ``heads`` to the start of its buffer in ``outs``.
+
+        Returns the sizes in bytes, with None for a miss. Raises InvalidRequestError if a buffer is too small.
+        """
 
         def copy(index: int, stream: BlockStream, nbytes: int) -> int:
             if nbytes > (room := len(outs[index])):
@@ -224,8 +231,8 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # The sidecar timestamps a value's first block when it accepts the put. A timestamp thus proves success, even if a put
-            # through another pool has replaced the value since.
+            # The sidecar writes a timestamp into the value's header when it accepts the put. If one is there, the put has
+            # succeeded, even if another client has already replaced the value and a lookup would no longer find these blocks.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -330,14 +337,15 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
         batch = left = tuple(heads[first : first + max_deletes])
         pause = _MIN_RETRY_SECONDS
         while True:
-            # PeerUnavailableError means a failed disk or a lost sidecar. Suppressing it hides only the disk failure, because a
-            # lost sidecar also fails the probe below.
+            # A non-strict delete ignores a failed disk, which the sidecar reports as PeerUnavailableError. A lost connection
+            # raises the same error, but is not hidden, because the _probe() call below raises it again.
             with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        # Delete once more. A value that was in use may have been evicted instead of deleted, which does not erase it durably.
+        # The loop above ends once the values are gone, but a value that was being read may have been evicted between two attempts
+        # instead of deleted. Only a delete is durable, so send one more.
         if is_strict:
             await _call_with_retries(attachment, api.DELETE_BLOCKS, batch)
