@@ -112,10 +112,11 @@ class CudaDevice(TorchDevice):
         self.has_batch_copy = self._copy_batch is not None
         self.can_gather = True
         self._can_copy_rows = device.type == "cuda" and not torch.version.hip
+        # For each copy direction, this keeps the arguments of the running asynchronous copy from being garbage-collected.
         self._descriptors: dict[bool, list[Any]] = {
             True: [],
             False: [],
-        }  # These lists keep the arguments of each stream's running copy alive.
+        }
 
     def bind_thread(self) -> None:
         # Unlike torch.accelerator.set_device_index(), this call makes the CUDA context current even for device 0.
@@ -329,7 +330,8 @@ def _copy_buffer(
                 target.copy_(source, non_blocking=is_contiguous)
 
 
-@lru_cache(256)  # Many gather plans are cached, because a client that sends KV layer by layer needs one for each layer.
+# The cache is large, because a client that sends KV layer by layer calls this with a different geometry for each layer.
+@lru_cache(256)
 def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
     """Return the address, row count and row size of a tensor that spans the cache, and the rows to gather from it."""
     device, strides, host, host_strides, sizes = geometry.spans

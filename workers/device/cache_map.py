@@ -138,7 +138,10 @@ def _list_orders(layout: Layout, is_split: bool) -> Iterator[tuple[Axis, ...]]:
 
 
 def _find_bands(pages: Sequence[DevicePages], pool: Layout, is_split: bool) -> list[_Band]:
-    """Group the KV arrays whose blocks are interleaved in memory. Return nothing if they are not in the layout's order."""
+    """Group the KV arrays ``pages`` into contiguous memory ranges (bands), in which arrays are interleaved block by block.
+
+    Returns an empty list if the arrays' actual addresses and strides do not match the layout ``pool``.
+    """
     if is_split:
         stride = pool.strides[Axis.BLOCK]
         places = [(pool.page_offset(*divmod(index, pool.tensors), BlockId(0)), stride) for index in range(len(pages))]

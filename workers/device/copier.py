@@ -48,7 +48,8 @@ class Copier:
 
     def wait(self, event: DeviceEvent) -> Future[None]:
         """Return a future that is done when ``event`` has completed."""
-        # A device error can be ignored here, because the empty copy below reports it through its future.
+        # Return at once if the event has completed. If querying it raises a device error, fall through: the zero-length copy
+        # below waits for the same event, and reports the error through its future.
         with suppress(RuntimeError):
             self.device.bind_thread()
             if event.query():
@@ -108,7 +109,9 @@ class Copier:
                 return
             try:
                 self.device.bind_thread()
-                after.synchronize()  # The event has already completed, so this only raises a pending device error.
+                # This does not block, because a copy runs only after its event has completed. It is called to raise any pending
+                # device error.
+                after.synchronize()
                 copy.validate()
                 if len(copy.blocks) and copy.device:
                     with self._copying[to_host]:

@@ -83,7 +83,7 @@ class PinnedRange:
         return self._is_complete and not self._is_released
 
     def release(self) -> None:
-        """Stop pinning, and start unpinning."""
+        """Stop pinning further chunks of the host memory, and unpin the pinned ones on a background thread."""
         self._is_released = True
         self._thread = _start_thread(self._unpin, self._thread)
 
