@@ -89,7 +89,10 @@ class PartlyDirectCredits(Credits):
 
     @abstractmethod
     def explain(self, detail: str) -> None:
-        """Add ``detail``, the reason for staging in host memory, to the load's requests, for the prefill sidecars to report."""
+        """Record why this KV load is staged in host memory instead of moving device to device.
+
+        The text ``detail`` is sent with each request, so that the prefill sidecars can report it.
+        """
 
 
 def choose_segment(memory: Memory, num_blocks: int) -> int:
@@ -117,8 +120,8 @@ class BlockCredits:
         self._num_left = len(blocks) - request.num_cached
         self._bounds = list(accumulate(request.num_missing or (self._num_left,), initial=request.num_cached))
         self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
-        # Python clients of earlier kvferry versions expect the destination block table to list only the current batch, without
-        # the prompt's earlier blocks.
+        # In a hand-off between Python clients, each batch's destination block table lists only that batch's blocks, and not the
+        # prompt's earlier ones. Senders that run earlier kvferry versions expect that.
         self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
 
@@ -132,7 +135,10 @@ class BlockCredits:
         return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
 
     def explain(self, detail: str) -> None:
-        """Add ``detail``, the reason for staging in host memory, to the load's requests, for the prefill sidecars to report."""
+        """Record why this KV load is staged in host memory instead of moving device to device.
+
+        The text ``detail`` is sent with each request, so that the prefill sidecars can report it.
+        """
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:

@@ -73,10 +73,10 @@ class HandoffEngine:
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
-        """Return a new link to the sidecar, to be passed to :meth:`use`. Event loop only.
+        """Open the channel for this rank's hand-off messages to its sidecar, and return it for :meth:`use`.
 
-        If ``pool_dir`` is None or the sidecar is too old to run hand-offs, the link is a slower in-process substitute, and the
-        rank serves its peers' hand-off RPCs itself.
+        Call this only on the event loop. If ``pool_dir`` is None or the sidecar is from a release without that channel, the
+        result is a slower substitute, which does the sidecar's part in this process and answers peers' hand-off RPCs itself.
         """
 
         def end_session() -> None:
@@ -128,7 +128,7 @@ class HandoffEngine:
         return [Rank(self._rank, self._local.exchange.submit)] if self._local else []
 
     def _break(self, error: Exception) -> None:
-        """End the sidecar session after an internal error, which fails all hand-offs safely."""
+        """Log an unexpected exception and disconnect from the sidecar, so that all hand-offs fail as they do when it is lost."""
         log.error("internal error in a hand-off", exc_info=error)
         if self._outbox.link is not None:
             self._outbox.link.disconnect()

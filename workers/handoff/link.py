@@ -85,9 +85,9 @@ class Outbox:
         self.post(Pages(key, first, count, PageState.DOWNLOADING))
 
     def defer_offers(self) -> None:
-        """Skip the next flush if only ``Offer`` messages, which announce new hand-offs, are queued.
+        """Delay the queued messages if all of them only tell the sidecar that a new hand-off has begun (``Offer``).
 
-        They then go out with the rank's next write, which saves the sidecar a wake-up.
+        They are then sent together with the rank's next messages, which saves the sidecar a wake-up.
         """
         self._is_deferred = all(isinstance(message, Offer) for message in self._messages)
 

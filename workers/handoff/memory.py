@@ -39,7 +39,10 @@ class Memory(Protocol):
 
     @property
     def max_blocks(self) -> int:
-        """The number of blocks that are staged as one segment, or 0 if the cache is written in place."""
+        """The number of blocks that a hand-off copies through host staging slots in one step (segment).
+
+        It is 0 if the sidecar writes straight into the KV cache, which then needs no staging.
+        """
 
     @property
     def max_lease(self) -> int: ...
@@ -94,7 +97,10 @@ class ArenaMemory:
 
 
 class _HostCopier(HostDevice):
-    """The device adapter for KV pages in host memory whose copies must wait for an accelerator's events."""
+    """The device adapter for those KV arrays that a GPU engine keeps in host memory.
+
+    Their copies still wait for GPU events, so it makes the engine's GPU current on the copying threads.
+    """
 
     def __init__(self, bind_thread: Callable[[], None]) -> None:
         self._bind_thread = bind_thread

@@ -38,7 +38,10 @@ class Part:
 
 
 def find_held_shards(num_shards: int, tp_rank: int, tp_size: int) -> range:
-    """Return the shards of a rank. With fewer shards than ranks, consecutive ranks hold the same one."""
+    """Return which of ``num_shards`` tensor-parallel shards, such as KV heads, the rank ``tp_rank`` holds.
+
+    With fewer shards than ranks, consecutive ranks hold the same shard.
+    """
     first = tp_rank * num_shards // tp_size
     return range(first, max(first + 1, (tp_rank + 1) * num_shards // tp_size))
 
@@ -72,7 +75,10 @@ class _Cursor:
         return (self._cell_bytes - self._used) // unit_bytes + (num_cells - self._cell - 1) * (self._cell_bytes // unit_bytes)
 
     def advance(self, unit_bytes: int, num_units: int) -> tuple[Indices, Indices]:
-        """Reserve room for ``num_units`` rows of ``unit_bytes``, and return the staging page of each and its offset there."""
+        """Reserve space in the staging pool for ``num_units`` rows of KV data, each of ``unit_bytes`` bytes.
+
+        Returns each row's staging page and its byte offset in that page. No row crosses a page boundary.
+        """
         numbers = np.arange(num_units)
         overflow = numbers - (self._cell_bytes - self._used) // unit_bytes
         later, within = np.divmod(overflow, self._cell_bytes // unit_bytes)

@@ -34,13 +34,16 @@ class Incoming(Struct, eq=False):
     Attributes:
         name: Identifies the load's *grants*, the sidecar's permissions for a peer to write destination blocks. It must be unique
             among the rank's loads.
-        watched: The requests that wait until the sources can supply blocks. It is empty if the load need not wait for that.
+        watched: The requests that ask the prefill ranks to report when blocks are ready to send. It is empty if the load need not
+            wait for that.
         after: A device event recorded after the last use of the destination blocks.
         on_end: Called once, under the hand-off engine's lock, when nothing writes its blocks any more. ``error`` is then final.
-        on_opened: Called when the sidecar has opened the grant. It is for loads that have only one.
+        on_opened: Called once the sidecar lets peers write the destination blocks. Use it only for loads that are received in one
+            batch.
         checks_size: Whether to check the number of bytes received. Sources that the caller chose may lack some of this rank's
             layers or heads.
-        on_held: Called before ``on_end`` if the load has failed, but a direct transfer may go on writing its blocks for long.
+        on_held: Called before ``on_end`` if the load has failed but its blocks cannot be reused yet, because an RDMA or NIXL
+            transfer may still write them.
         is_staged: Whether to force host staging. It is set if other loads write the same blocks, and so would overwrite the
             pattern with which an RDMA or NIXL path is tested.
     """
@@ -66,10 +69,10 @@ class Incoming(Struct, eq=False):
 
 
 class _Segment(Struct, eq=False):
-    """One batch of a KV load, which is received into one lease of staging slots.
+    """One batch of blocks of a KV load, which is received into host staging slots and then uploaded to the GPU.
 
-    It first waits for the slots. It then asks the sidecar to receive into them, in the message with the ID ``fill``. It ends
-    after the sidecar's response and after its uploads to the GPU, which start as blocks arrive.
+    The batch first waits for free slots, and then asks the sidecar to receive into them. ``fill`` is the ID of that request.
+    Uploads start as blocks arrive, and the batch ends once the sidecar has responded and all uploads have finished.
     """
 
     load: Incoming
@@ -78,7 +81,7 @@ class _Segment(Struct, eq=False):
     lease: Lease = _NO_LEASE
     fill: int = 0
     uploads: list[Copies] = field(default_factory=list)  # The segment's uploads to the GPU that are still running.
-    num_uploaded: int = 0  # The upload of this many leading slots has started.
+    num_uploaded: int = 0  # The number of this batch's leading staging slots whose copy to the GPU has started.
 
 
 class Receiver:
@@ -209,8 +212,9 @@ class Receiver:
             return
         before = credit.before
         if len(before) and self._memory.max_blocks:
-            # Pad the block table with a placeholder slot for each earlier block of the prompt. These entries are declared cached
-            # and are never written, but keep the tokens' positions right for a peer with another block size.
+            # The sender derives token positions from the destination block table, which matters if its block size differs. So pad
+            # the table with a placeholder slot for each block of the prompt before this batch. These entries are declared as
+            # already cached, and are never written.
             before = (min(set(range(len(slots) + 1)).difference(slots)),) * len(before)
         table: tuple[BlockId, ...] = (*before, *slots)  # type: ignore[arg-type]
         name = RequestId(f"{load.name}#s{segment.number}") if segment.number else load.name
@@ -261,5 +265,8 @@ class Receiver:
 
 
 def to_watches(sources: Sources, **fields: object) -> Sources:
-    """Return a WATCH request for each source that sends KV, which reports when that source can supply blocks."""
+    """Turn a load's requests for KV into WATCH requests, which ask each prefill rank to report when blocks are ready to send.
+
+    Prefill ranks whose KV this rank does not need are left out.
+    """
     return tuple((address, replace(each, action=m.Action.WATCH, **fields)) for address, each in sources if not each.is_redundant)

@@ -53,7 +53,8 @@ class _Staging(Struct, eq=False):
     """Host staging slots for blocks that are being sent. They are freed once the sidecar and the GPU copy are done with them."""
 
     lease: Lease | None = None
-    # Identifies the prefill chunk that these blocks belong to, so that the chunk's copies to the host can be reported together.
+    # This token is shared by all GPU-to-host copies of one prefill chunk, so that their completion can be reported to the sidecar
+    # together.
     chunk: object = None
     copies: Copies = field(default_factory=list)
     is_wanted: bool = True
@@ -82,8 +83,8 @@ class Outgoing(Struct, eq=False):
     # Messages about finished GPU-to-host copies. While no decode rank waits, they are batched here to save the sidecar wake-ups.
     unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    # Whether a prefill chunk was not prefetched to staging slots. Decode ranks read in order, so later chunks are not prefetched
-    # either until Sender.hold() makes the skipped chunk available from the cache.
+    # Whether a prefill chunk was skipped when KV was copied to host staging slots ahead of the decode ranks' requests. They read
+    # in order, so later chunks are not copied ahead either, until the skipped one can be read from the GPU cache on demand.
     has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False
@@ -192,9 +193,10 @@ class Sender:
 
         Args:
             other_groups: The block tables of the cache groups after the first. Pass them with the first group's last blocks.
-            is_deferred: Tell the sidecar of the blocks only once they are computed. It would otherwise stage them together with
-                earlier blocks, which would then be delayed.
-            end_token: For deferred blocks, the number of leading tokens that are then computed in all full-attention groups.
+            is_deferred: Tell the sidecar about the blocks only once ``after`` has completed. It could otherwise request them in
+                one GPU-to-host copy with earlier blocks, which would then wait for these to be computed.
+            end_token: With ``is_deferred``, how many leading tokens of the prompt have their KV in all full-attention cache
+                groups once ``after`` has completed.
         """
         key = out.terms.key
         state = self._memory.in_place
@@ -205,8 +207,8 @@ class Sender:
         out.has_gap = False
         if state is None:
             is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
-            # Prefetched blocks were already announced to the sidecar, so they need another message only to carry metadata or
-            # end_token.
+            # Tell the sidecar that it can request these blocks. It already knows that if they were all copied to host memory in
+            # advance, so the message is then needed only to carry metadata or end_token.
             if metadata or end_token or not is_prefetched:
                 promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
                 if is_deferred:
@@ -391,7 +393,7 @@ def _cancel(staging: _Staging) -> None:
 
 
 def _merge_layers(blocks: Blocks) -> tuple[int, ...]:
-    """Return the block IDs that all layers share, or nothing if they differ."""
+    """Reduce block IDs that may be given per layer to one tuple for all layers, or to () if the layers use different blocks."""
     if not isinstance(blocks, np.ndarray):
         return tuple(blocks)
     rows = np.atleast_2d(blocks)

@@ -21,7 +21,8 @@ _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
 _MAX_PAIRS = 4096
 _MAX_HELD_SHARE = 1 / 8
-# The largest share of the cache that direct loads may write at once. Any of them can fail and leave its blocks unusable.
+# The largest fraction of the KV cache that concurrent RDMA and NIXL loads may write. It is limited because the blocks of a failed
+# load cannot be reused until its transfer is known to have stopped.
 _MAX_EXPOSED_SHARE = 1 / 2
 
 
@@ -94,7 +95,10 @@ class PathChooser:
         pair.allows_offset = allows_offset
 
     def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
-        """Return whether the prefill ranks ``sources`` accept a block offset in place of the list of already cached blocks."""
+        """Return whether requests to the prefill ranks ``sources`` may omit the blocks that this decode rank already has.
+
+        Such a request gives the position of its first missing block in the prompt, instead of listing all earlier blocks.
+        """
         return self._get_pair(sources, path).allows_offset
 
     def succeed(self, sources: Hashable, path: DevicePath) -> None:

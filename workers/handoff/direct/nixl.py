@@ -151,8 +151,8 @@ class NixlReader:
     def _open_source(self, peer: int, name: str) -> _Source:
         if self._is_closed:
             raise CancelledByCallerError("the NIXL read was cancelled", why="the rank is shutting down")
-        # An evicted (retired) peer stays in _sources until it has disconnected, but no longer counts towards the connection
-        # limit. Reading from it again therefore needs room, like a new peer.
+        # The number of NIXL connections is limited, so make room before connecting to a new peer. Do the same for a peer that is
+        # being disconnected (is_retired): it is still in _sources, but no longer counts towards the limit.
         if name not in self._sources or self._sources[name].is_retired:
             self._make_room()
         source = self._sources.pop(name, None)
@@ -179,7 +179,8 @@ class NixlReader:
         while True:
             source.run(self._device)
             with self._lock:
-                # A new read arrived while the connection to this prefill rank was being closed, so keep serving.
+                # If a new read was queued while run() was disconnecting from this prefill rank, call run() again instead of
+                # ending the thread.
                 if not source.is_idle():
                     continue
                 del self._sources[source.name]
@@ -190,7 +191,7 @@ class NixlReader:
 
 
 class _Source:
-    """The reads from one remote agent. Only its thread calls NIXL about that agent."""
+    """Queues and runs the NIXL reads from one prefill rank. All NIXL calls about that peer run on this object's ``thread``."""
 
     thread: threading.Thread
 
@@ -284,8 +285,9 @@ class _Source:
                 if self._agent.is_disconnect(error):
                     self._track(handle, read, nbytes)
                 else:  # The failed transfer's handle is leaked on purpose, because libfabric's completions refer to it.
-                    # After a failed READ, post a small one whose completion shows that the first has stopped writing. If that
-                    # fails too, the connection is down or accepts no reads.
+                    # A READ whose posting failed halfway may still be writing. Post a second, small READ as a fence: once it
+                    # completes, the first has stopped too. Ignore an error in the fence, which means that the connection is down
+                    # or accepts no reads.
                     with suppress(Exception):
                         fence = self._agent.prepare(self.name, peer, Extents(*(each[:1] for each in extents)))
                         self._agent.post(fence)

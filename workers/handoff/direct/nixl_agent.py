@@ -48,7 +48,7 @@ _HEADER_BYTES = _NAME_BYTES + 4
 
 
 class Extents(NamedTuple):
-    """Ranges to read, by absolute address."""
+    """The byte ranges of a NIXL read: source addresses in the peer's memory, local destination addresses, and sizes."""
 
     remote: Indices
     local: Indices

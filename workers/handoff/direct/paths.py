@@ -50,8 +50,9 @@ class DirectPaths:
     on the thread that queues the engine's kernels. All methods block.
 
     Attributes:
-        obstacles: The paths in order of preference, each with why this rank cannot use it, or an empty string.
-        caches: The memory map of each view, by its number. It is empty if no path can address the cache.
+        obstacles: Maps each transfer path, in order of preference, to the reason why this rank cannot use it, or to "" if it can.
+        caches: For each entry of ``views``, where its arrays lie in device memory. It is empty if neither RDMA nor NIXL can
+            address the cache.
         on_lent: Called on another thread if the path ``rdma`` becomes usable only after the rank has attached to its sidecar.
 
     Raises:
@@ -84,7 +85,8 @@ class DirectPaths:
             self.patterns = {number: Pattern(copier, cache) for number, cache in caches.items()}
             for number, cache in caches.items():
                 self.patterns[number].write_spare().result()
-                # Without this check of the required RDMA path, the engine would start and then refuse every hand-off.
+                # If the configuration requires RDMA, check now that the device can export dma-bufs. Otherwise the engine would
+                # start and then refuse every hand-off.
                 if setting is DevicePath.RDMA:
                     Export.check(copier.device, cache)
         except (ValueError, RuntimeError, KvferryError) as error:
@@ -98,7 +100,8 @@ class DirectPaths:
     def register(self) -> bool:
         """Register the KV cache for device-to-device transfers. Return False if it already is registered, or cannot be.
 
-        After a result of True, the caller must start a new sidecar session, which announces the registration.
+        After a result of True, the caller must reconnect to the sidecar, which learns of the registration only when a session
+        starts.
         """
         if not self.caches or self._is_registered:
             return False

@@ -44,21 +44,26 @@ log = logging.getLogger(__name__)
 _MIN_PROBE_SECONDS = 3.0
 _MAX_PROBE_SECONDS = 10.0
 _STALLED_SECONDS = 0.5
-# An aborted load is reported as blocking the reuse of its blocks only after this long, as most aborts end within a round trip.
+# If an aborted RDMA or NIXL transfer is still running after this long, the engine is told that its destination blocks cannot be
+# reused yet. Most aborts end sooner, within a round trip.
 _GRACE_SECONDS = 0.1
-# RDMA and NIXL may each need three transfers for one load: one that finds that the peer has restarted, one that tests the path
-# again, and one for the KV.
+# The maximum number of device-to-device transfers for one KV load. RDMA and NIXL may each need three: one that fails because the
+# peer has restarted, one of known bytes to test the path again, and one for the KV.
 _MAX_ATTEMPTS = 6
 
 
 class _Part(Incoming):
-    """The part of a KV load that fills one set of cache arrays. If neither RDMA nor NIXL can carry it, it is staged later."""
+    """The part of a KV load that fills one set of cache arrays with the same layout, in one device-to-device transfer.
+
+    If neither RDMA nor NIXL can carry it, its KV goes through host memory after the other parts have ended.
+    """
 
 
 class _Attempt(Struct, eq=False):
-    """One RDMA or NIXL transfer for a load.
+    """One RDMA or NIXL transfer into a decode rank's cache.
 
-    It carries the KV, or a pattern that tests the path in the first destination block.
+    It carries either a request's KV, or known bytes that test the transfer path. A test writes to the first block that the KV
+    will later fill.
     """
 
     load: Incoming
@@ -66,8 +71,8 @@ class _Attempt(Struct, eq=False):
     chooser: PathChooser
     peers: Hashable
     path: DevicePath
-    # The IDs of the prefill ranks' registered caches, as learned from a successful transfer of the test pattern. None means that
-    # this attempt is itself that test transfer.
+    # A random ID for each prefill rank's registered KV cache, which reveals if that rank has restarted. The IDs are learned from
+    # a test transfer of known bytes, so this is None if the attempt is itself that test.
     tokens: tuple[int, ...] | None
     number: int
     # Whether the same load received a correct test pattern over this RDMA or NIXL path just before this attempt.
@@ -81,7 +86,8 @@ class _Attempt(Struct, eq=False):
     posted_at: float = 0.0
     reads: dict[int, Callable[[], object]] = field(default_factory=dict)
     num_read: int = 0
-    # The cache's dma-buf export to a disconnected sidecar. The attempt cannot end while it is set, as RDMA writes may still land.
+    # If the sidecar connection is lost during the transfer, this is the KV cache's RDMA registration with that sidecar. The
+    # attempt cannot end until the sidecar has dropped it, because RDMA writes may land until then.
     export: Export | None = None
     answer: m.Answer | None = None
     is_held: bool = False
@@ -160,7 +166,8 @@ class DirectReceiver:
             if attempt.fill:
                 self._suspect_stall(attempt)
                 self._outbox.post(m.Cancel(attempt.fill))
-            # With NIXL only this rank writes the blocks, so the sidecar's answer need not be awaited.
+            # Do not wait for the sidecar to confirm the cancellation of a NIXL transfer. Only this rank's own READs write the
+            # blocks, so it knows by itself when they have stopped.
             if attempt.path is DevicePath.NIXL:
                 self._forget_fill(attempt)
             for cancel in [*(copy.cancel for copy in attempt.copies), *attempt.reads.values()]:
@@ -205,10 +212,11 @@ class DirectReceiver:
     # --- Choosing a load's path and starting its transfer ---
 
     def _split(self, load: Incoming, whole: Sequence[Credit]) -> None:
-        """Start one device-to-device transfer for each set of cache arrays in ``whole``.
+        """Split a KV load into concurrent device-to-device transfers, one per entry of ``whole``.
 
-        If the first set must be staged in host memory, the whole load is staged. Staging would otherwise start only after the
-        direct transfers, and could not overlap with the prefill.
+        Each entry covers a set of cache arrays with one layout. If neither RDMA nor NIXL is available for the first entry, the
+        entire load goes through host memory instead. In a mixed load, that part would start only after the device-to-device
+        transfers, and so could not overlap with the prefill.
         """
         choice = Choice(DevicePath.STAGED, why="none of its arrays can take a direct path")
         for first in whole[:1]:
@@ -265,7 +273,10 @@ class DirectReceiver:
             self._staged.load(load)
 
     def _post(self, attempt: _Attempt, error: KvferryError | None) -> None:
-        """Send an attempt's requests to the prefill ranks, now that no kernel uses the destination blocks."""
+        """Ask the prefill ranks, through the sidecar, to start an RDMA or NIXL transfer, unless the load has failed meanwhile.
+
+        This is called once the kernels that last used the destination blocks have finished.
+        """
         load = attempt.load
         cache = self._paths.caches[attempt.credit.view]
         attempt.copies = []
@@ -379,9 +390,10 @@ class DirectReceiver:
             self._route(load, attempt.credit, attempt.peers, attempt.number + 1, attempt.path)
 
     def _recover(self, attempt: _Attempt, error: KvferryError, *, may_retry: bool, blames_path: bool) -> None:
-        """Retry a failed direct transfer if the prefill ranks still offer the KV, as they do after a failed test pattern.
+        """Retry a load whose RDMA or NIXL transfer has failed, possibly on another path, or else fail the load.
 
-        Otherwise fail the load.
+        A retry requires that the prefill ranks still have the KV. They do if ``may_retry`` is set, or if the path failed during a
+        test transfer of known bytes.
         """
         blames_path |= may_retry
         # The prefill rank is unreachable, so another transfer path would not help.
@@ -477,9 +489,8 @@ def _make_probes(attempt: _Attempt) -> Sources:
     """
     name = RequestId(f"{attempt.load.name}#probe-{secrets.token_hex(8)}")
     one_block = {"num_blocks": 1, "num_cached": 0, "num_missing": (), "reader": 0, "num_readers": 1, "note": b"", "digest": b""}
-    seconds = min(
-        _MAX_PROBE_SECONDS, max(_MIN_PROBE_SECONDS, attempt.credit.sources[0][1].seconds / 3)
-    )  # The test pattern gets about a third of the timeout, which leaves the rest for the KV.
+    # The test transfer gets about a third of the load's timeout, which leaves the rest for transferring the KV.
+    seconds = min(_MAX_PROBE_SECONDS, max(_MIN_PROBE_SECONDS, attempt.credit.sources[0][1].seconds / 3))
     limits = {"num_segments": 0, "seconds": seconds, "transfer_seconds": seconds}
     return tuple(
         (address, replace(request, name=name, early=True, path=attempt.path, is_probe=True, **one_block, **limits))
@@ -489,7 +500,10 @@ def _make_probes(attempt: _Attempt) -> Sources:
 
 
 def _make_requests(attempt: _Attempt, tokens: tuple[int, ...]) -> Sources:
-    """Return the requests for KV on a direct path. They are sent before the prefill ends, so their timeout covers it too."""
+    """Return the requests that ask the prefill ranks for KV over RDMA or NIXL.
+
+    They are sent before the prefill has ended, so their timeout includes the wait for the prefill.
+    """
     watched = attempt.load.watched
     remaining = iter(tokens)
     seconds = max(attempt.credit.sources[0][1].seconds, watched[0][1].seconds if watched else 0.0)
