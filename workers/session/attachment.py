@@ -195,9 +195,10 @@ class DaemonBlocks:
     def acquire(
         self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int, *, skip_peer_fetch: bool = False
     ) -> Future[Acquired]:
-        """Ask the sidecar to allocate a request's blocks, wait briefly, and return the future of the result.
+        """Ask the sidecar to allocate a request's blocks, and return the result's future after at most _STEP_WAIT_SECONDS.
 
-        The future may still be pending if the sidecar must first fetch cached blocks from a slower tier.
+        The future is usually done by then, so that the request can join the current engine step. It may still be pending, for
+        example if the sidecar must first fetch cached blocks from a slower tier.
         """
         with tracing.resume(owner):
             request = Acquire(owner, tuple(keys), blocks, namespace, skip_peer_fetch=skip_peer_fetch)

@@ -36,7 +36,7 @@ class RankEndpoint:
         self._sidecar = ""
 
     async def register(self, socket_dir: Path) -> RankPools:
-        """Have the sidecar create this rank's pools, and start serving its calls."""
+        """Have the sidecar create this rank's memory pools, and start the gRPC server to which it relays other engines' calls."""
         pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
         self._sidecar = f"unix:{socket_dir}/control.sock"
         socket = socket_dir / pools.transfer / "engine.sock"

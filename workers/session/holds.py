@@ -53,7 +53,8 @@ class Hold:
         self._namespace = namespace
         self._retention_seconds = retention_seconds
         self._owner = member_owner(request or RequestId(f"client-{secrets.token_hex(8)}"), attachment.attached.membership)
-        # The latest gRPC call about these blocks. Releasing them waits for it, because the release could otherwise arrive first.
+        # The latest gRPC call to the sidecar about these blocks. The call that releases them waits for it, because gRPC may
+        # reorder calls, and a release that overtook the reservation would leave the blocks held.
         self._call: asyncio.Task[Any] | None = None
         self._may_hold = False
 

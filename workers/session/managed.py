@@ -94,8 +94,8 @@ def _list_ancestors() -> list[int]:
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0
         except OSError:
-            # Return "unknown", because running out of file descriptors must not look like an ancestor's exit. The caller's next
-            # poll sees a real exit.
+            # Return an empty list, which the caller takes as "unknown" and not as the exit of a parent process, because the error
+            # may only be a lack of file descriptors. If a parent did exit, the next poll finds changed PIDs.
             return []
         ancestors.append(pid)
     return ancestors

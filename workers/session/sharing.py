@@ -50,12 +50,12 @@ class Share:
 
     @property
     def part(self) -> int:
-        """The index of the rank's heads among the distinct sets of heads in the pool."""
+        """Which slice of each shared block this rank holds, from 0. Ranks with the same KV heads hold the same slice."""
         return self.index // self.num_copies
 
     @property
     def is_writer(self) -> bool:
-        """Whether this is the first of the ranks that hold the same KV heads. If only one of them stores the heads, it does."""
+        """Whether this is the first of the ranks that hold the same KV heads, and so can store them on behalf of the others."""
         return self.index % self.num_copies == 0
 
     @property
@@ -72,9 +72,10 @@ class Share:
 
     @property
     def pool_order(self) -> tuple[Axis, ...]:
-        """The pool's axis order that keeps each rank's heads most contiguous, or () if the layout's own order must be kept.
+        """The axis order for the shared pool's memory that lets each rank copy the largest contiguous ranges.
 
-        If the ranks hold different heads, each head gets a part of the pool to itself. A rank then also pins only its own parts.
+        It is () if the KV layout cannot be reordered. If the ranks hold different KV heads, the head axis is outermost. Each
+        rank's data is then one contiguous region, and the rank needs to pin only that region for DMA.
         """
         order = self.layout.order
         if self.layout.layer_dims or order[2] is not Axis.HEAD:
@@ -121,6 +122,9 @@ class Share:
         return [pages[:, head * nbytes : (head + 1) * nbytes] for head in range(self.layout.heads) for pages in layers]
 
     def select_writes(self, num_blocks: int) -> slice:
-        """Return which blocks of a write this rank copies. Ranks with the same heads divide them to use all their PCIe links."""
+        """Return which of ``num_blocks`` blocks this rank copies from its GPU to the shared store pool.
+
+        Ranks with the same KV heads have identical data, so they divide the blocks among themselves to use all their PCIe links.
+        """
         replica = self.index % self.num_copies
         return slice(num_blocks * replica // self.num_copies, num_blocks * (replica + 1) // self.num_copies)

@@ -86,7 +86,10 @@ async def gather_or_cancel(works: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def run_windowed(work: Callable[[T], Awaitable[None]], items: Sequence[T], width: int = 2) -> None:
-    """Call ``work`` for the items in order, ``width`` at a time, so that one's set-up overlaps with another's transfer."""
+    """Await ``work(item)`` for the items in order, with up to ``width`` calls running at once.
+
+    The set-up of one call can thus overlap with the data transfer of another.
+    """
     remaining = iter(items)
 
     async def drain() -> None:
