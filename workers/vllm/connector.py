@@ -180,7 +180,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             if loses_experts := loses_routed_experts(vllm_config):
                 report_off(OptionalFeature.KV_LOADS, "this vLLM cannot return the routed experts of external KV")
-            # Only "1" needs checking, because vLLM has already resolved the value "auto" of VLLM_USE_RUST_FRONTEND.
+            # Detect vLLM's Rust frontend, which cannot support failover. VLLM_USE_RUST_FRONTEND may also be set to "auto", but
+            # vLLM has resolved that by now, so comparing with "1" suffices.
             if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":
                 report_off(OptionalFeature.FAILOVER, "vLLM's Rust frontend cannot load kvferry's plug-in")
             self._scheduler = SchedulerSide(
@@ -226,9 +227,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Whether vLLM must defer freeing blocks until the step that uses them has ended.
+        """Whether vLLM must defer freeing KV blocks until the step that uses them has ended.
 
-        A load can then write its blocks while that step runs. Prefill instances use this too, for their reads from the KV store.
+        Newly allocated blocks are then never in use by a running step, so the connector can load KV into them without waiting for
+        that step. Decode instances need this for hand-offs, and prefill instances use it for reads from the KV store.
         """
         may_overlap = self._is_staged and not (self._has_siblings or self._store_obstacle)
         return may_overlap or bool(self._vllm_config.kv_transfer_config.is_kv_consumer)
@@ -310,8 +312,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             is_staged=self._is_staged,
             count_written=self._writes.count_written,
         )
-        # Beside another connector, loads never overlap the previous step. That connector may still read freed blocks, and it
-        # synchronizes those reads only with the compute stream.
+        # If a MultiConnector has other connectors, KV loads must wait for the previous step to end. Another connector may still
+        # be reading blocks that vLLM has reallocated to a load, and it orders those reads only against the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None
         self._audits = AuditScheduler(
             self._vllm_config,
@@ -437,8 +439,9 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._resumed.finish_request(request)
         self._first_tokens.finish_request(request.request_id)
         is_kept, params = self._scheduler.finish_request(request, block_ids)
-        # Tell routers whether this instance sends KV checksums, which they must know to dispatch prefill and decode concurrently.
-        # A rank with the `listen` setting cannot send them.
+        # Tell the router whether this instance sends vLLM's KV checksums to decode instances itself. If not, they travel only in
+        # the prefill response, so the router must wait for that before it sends a decode request. Ranks that serve hand-offs on
+        # their own port (the `listen` setting) cannot send them.
         if params and self._has_checksums:
             params["sends_checksums"] = not self._settings.has_listener
         return is_kept, self._audits.finish_request(request, block_ids) or params
@@ -513,7 +516,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         if connector_metadata.sketches or self._sketcher.tasks:
             self._sketcher.begin_step(connector_metadata.sketches, is_idle=connector_metadata.is_idle)
         worker.agent.num_requests = connector_metadata.num_requests
-        # A step without transfers skips most work, except right after a step with transfers, whose state must be cleared.
+        # Take the fast path if neither this step nor the previous one has KV transfers. The first step after one with transfers
+        # needs the full path, which clears the worker's per-step transfer state.
         if not (self._has_work or had_work):
             worker.begin_plain(is_idle=connector_metadata.is_idle)
             return

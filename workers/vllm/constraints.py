@@ -28,8 +28,9 @@ def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> boo
     KV cache groups always gets them, in case its peer has pipeline parallelism.
     """
     topology = read_topology(engine)
-    # With several steps in flight, a pure KV producer needs staging, because vLLM may reuse blocks that are still being sent.
-    # Staged copies are safe: they run after earlier steps, and the scheduler keeps the blocks that they read allocated.
+    # With asynchronous scheduling or pipeline parallelism, vLLM on a kv_producer may reuse blocks that the sidecar is still
+    # sending, so KV must not be sent straight from the cache. Copying it to staging buffers is safe: the copies are ordered after
+    # earlier steps, and the connector keeps their source blocks allocated.
     frees_early = (
         engine.scheduler_config.async_scheduling or topology.pp_size > 1
     ) and not engine.kv_transfer_config.is_kv_consumer

@@ -119,7 +119,10 @@ class Chunk:
 
 
 class Writer(Enum):
-    """The last engine step that may write some blocks: the current, the previous or an earlier one. Empty steps do not count."""
+    """Says which engine step is the last that may write a set of KV blocks, and so must end before they are sent.
+
+    It is the current step, the previous one or an earlier one. Steps that compute no tokens do not count.
+    """
 
     EARLIER = auto()
     PREVIOUS = auto()

@@ -27,9 +27,11 @@ class Prefill:
         attempt: The request's number of preemptions when its KV was last offered to decode instances. If the request's count has
             grown since, the KV must be offered again.
         blocks: The blocks to hand off in each KV cache group, once the prefill has reached its last step.
-        held: Offered blocks that vLLM has freed, on which the connector keeps a reference until the hand-off ends.
+        held: Blocks of the hand-off that vLLM has freed because they left a sliding window. The connector keeps a reference on
+            them until the hand-off ends.
         num_outputs: The number of tokens at the end of the prompt that are the earlier output of a resumed stream.
-        uncomputed: Tokens that were cut from the end of the prompt, but still enter the prompt hash that both instances compare.
+        uncomputed: Tokens that the connector has removed from the end of the prompt so that they are not prefilled. They still
+            enter the prompt hash that both instances compare.
     """
 
     name: RequestId

@@ -128,14 +128,15 @@ class SchedulerSide:
         self._unfinished: dict[RequestId, Record] = {}
         self._kept: dict[RequestId, Record] = {}  # vLLM keeps the blocks of these finished requests for a hand-off.
         self._requests = RequestView(self._unfinished)
-        # These unfinished requests will be handed off. Each is listed with its transfer ID.
+        # The unfinished prefill requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
         # These requests wait for blocks to recompute their prompts after a failed load. New requests wait behind them.
         self._recomputing: set[Record] = set()
         # These requests are loading or have loaded KV. Each maps to the number of new blocks that its first step needs.
         self._parked: dict[Record, int] = {}
-        # The waiting requests that will get no recurrent state from a hand-off. While there are any, vLLM may report only prefix
-        # cache hits that include the state.
+        # For models with both attention and recurrent layers: the waiting requests that no hand-off will supply with a recurrent
+        # state. While there are any, vLLM must not count cached attention blocks as a prefix cache hit unless it also has the
+        # matching state.
         self._needing_states: set[Record] = set()
         self._renewals = Renewals(lease_seconds)
 
@@ -160,15 +161,15 @@ class SchedulerSide:
 
     @property
     def may_skip_states(self) -> bool:
-        """Whether the next request that vLLM looks up may start from cached attention blocks that lack their recurrent state.
+        """Whether vLLM may count a hybrid model's cached attention blocks as a hit even if their recurrent state is not cached.
 
-        That is safe for a request with a hand-off, which always brings the state, but any other request could lose a hit in the
-        KV store. vLLM does not say which request it asks about, so this is true only while all new requests have hand-offs.
+        That is safe for a decode request, whose hand-off always brings the state. Any other request could lose a hit in the KV
+        store. vLLM reads this flag without saying for which request, so it is true only while all new requests have hand-offs.
         """
         return self._groups.lags_only_in_states and not self._needing_states
 
     def bind_pool(self, pool: BlockPool) -> None:
-        """Bind vLLM's block pool."""
+        """Finish the setup that needs vLLM's block pool, such as creating the KV store's scheduler."""
         self._pool = pool
         self.store = StoreScheduler(
             self._groups,
@@ -194,11 +195,13 @@ class SchedulerSide:
         # Leave decode requests out of the prompt metrics, because their prefill instance has counted them. remote_engine_id is
         # checked too, because another connector clears do_remote_prefill once it has the KV.
         record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
-        # With ``n`` above 1, samples share the first sample's hand-off. With data parallelism, that sample may be on another
-        # engine, and is then not found here.
+        # With ``n`` above 1, vLLM creates one request per sample, and only the first sample's KV is handed off, for all of them.
+        # With data parallelism, the first sample may run on another engine, and this one is then treated as an independent
+        # request.
         first_id = RequestId(get_first_sample_id(request))
-        # A request with several samples has moved here. This sample has its own hand-off, but first waits for another sample to
-        # put their shared prompt into the prefix cache.
+        # AFTER_SAMPLE is set when a request with ``n`` above 1 migrates here from another instance. Each sample then has its own
+        # KV hand-off, but waits until the named sample has put their common prompt into the prefix cache, so that the prompt is
+        # loaded only once.
         if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:
             awaited = RequestId(get_sample_id(request, index))
             record.first_sample = awaited if awaited in self._unfinished else None
@@ -241,8 +244,8 @@ class SchedulerSide:
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
-            # With a KV store, always prefill whole prompts, because a suffix that the decode instance computes would not be
-            # stored.
+            # With a KV store, turn off split prefill, in which the decode instance computes the end of a prompt. The KV of that
+            # end would never be written to the store.
             self._may_share = False
         # Write the sidecars' new addresses into the prefill responses that have not been sent. vLLM builds a step's responses
         # before it delivers the ranks' reports, but sends them afterwards.
@@ -250,7 +253,7 @@ class SchedulerSide:
             self._fill_params(response)
 
     def take_num_unidentified(self) -> int:
-        """Return how many requests since the last call could not share KV because the weights are unknown."""
+        """Return and reset the count of requests that could not share KV because the engine's weights could not be identified."""
         count = self._num_unidentified
         self._num_unidentified = 0
         return count
@@ -276,8 +279,9 @@ class SchedulerSide:
             # stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # Count the prompt tokens that the prefill instance leaves out. For some models it skips the last few tokens. If the
-        # request has moved here, its output tokens come last, so fewer prompt tokens are skipped.
+        # For some models, such as recurrent ones, the prefill instance leaves its last few tokens to the decode instance. Count
+        # how many of those belong to the prompt. For a request resumed from another instance there are fewer, because its prefill
+        # ends with its earlier output tokens.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
@@ -290,8 +294,9 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # If the missing tokens fit in a partial block, vLLM may have their attention KV cached. It would then load nothing and
-        # lack the recurrent state. Postpone the request, so that vLLM repeats its lookup with the state required.
+        # For a hybrid model, vLLM's hit may extend into a partial block that has attention KV but no recurrent state. If that
+        # could cover all remaining tokens, vLLM would skip the hand-off that supplies the state. Postpone the request, so that
+        # vLLM repeats its prefix cache lookup and accepts only a hit with a state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
@@ -384,7 +389,10 @@ class SchedulerSide:
             self._renewals.discard(req_id)
 
     def drop_provisional(self, requests: Iterable[str]) -> None:
-        """Have requests whose loads have ended recompute their last tokens, whose draft KV was based on guessed tokens."""
+        """Make vLLM recompute the last few loaded tokens of ``requests``, if their speculative draft model's KV may be wrong.
+
+        The draft model's KV for those tokens depends on the tokens after them, which the prefill instance could only guess.
+        """
         for req_id in map(RequestId, requests):
             record = self._unfinished.get(req_id)
             if record is not None and record.num_final is not None:
@@ -392,15 +400,18 @@ class SchedulerSide:
                 record.num_final = None
 
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
-        """Schedule requests whose loads failed after those that hold blocks, and before all others.
+        """Order the ``requests`` whose KV loads have failed behind waiting requests that hold blocks, but ahead of new ones.
 
         By default, vLLM would schedule a failed request first. With sliding windows, recomputing a prompt can need more blocks
-        than loading it, so it could deadlock with the waiting requests that hold the remaining blocks. It is therefore postponed
-        once. New loads must not overtake it, because they could wait forever at the head of the queue for the blocks that vLLM
-        reserves for it.
+        than loading it, so the request could wait forever for blocks that the requests behind it hold. It is therefore postponed
+        once.
+
+        New requests must not overtake the failed one, because they could wait forever at the head of the queue for the blocks
+        that vLLM reserves for its recomputation.
         """
         for req_id in map(RequestId, requests):
-            if (record := self._unfinished.get(req_id)) is not None:  # Skip a request that was aborted while its KV was loading.
+            # A request that was aborted while its KV was loading is no longer tracked, and needs no recomputation.
+            if (record := self._unfinished.get(req_id)) is not None:
                 record.has_failed_load = True
                 self._recomputing.add(record)
 
@@ -477,14 +488,18 @@ class SchedulerSide:
         return tuple((response.request, get_checksums(step, response.request)) for response in self._responses)
 
     def _count_partial_hit(self) -> int:
-        """Return the most tokens that vLLM can have cached beyond the whole blocks that it reports."""
+        """Return by how many tokens vLLM's prefix cache hit can exceed the length that it tells the connector.
+
+        vLLM reports only whole blocks, but can also hit on part of a block if it hashes in units smaller than a block.
+        """
         return max(0, max(group.block_tokens for group in self._groups.members) - int(self._pool.hash_block_size))
 
     def _awaits_first_sample(self, record: Record) -> bool:
         """Return whether a sample must wait until its request's first sample has put the prompt into vLLM's prefix cache."""
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
-        # Also wait while the first sample is still loading. A hand-off can give it an output token before the step in which vLLM
-        # adds its prompt to the prefix cache.
+        # With ``n`` above 1, the first sample's first output token normally shows that the shared prompt is in the prefix cache.
+        # But a token from the prefill instance can be output before that, so also wait while vLLM still lists the first sample as
+        # loading KV.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
@@ -492,8 +507,9 @@ class SchedulerSide:
 
         That happens if the first sample has finished and the extra one would recompute more than a block.
 
-        The sample's output is discarded anyway. Computing the prompt again could deadlock: it might not fit beside the first
-        sample's blocks, which no decode instance requests before all samples have ended.
+        The sample's output is discarded anyway. Computing the prompt again could deadlock if it did not fit beside the first
+        sample's blocks. Those stay allocated until a decode instance fetches them, which happens only after all samples have
+        ended.
         """
         request = record.request
         first_id = RequestId(get_first_sample_id(record.request))
@@ -505,7 +521,10 @@ class SchedulerSide:
         return is_cut
 
     def _plan_prefill(self, record: Record, first_sample: Record | None, num_outputs: int) -> None:
-        """Prepare a new request's hand-off, if a decode instance will request its KV. A prompt is offered only once."""
+        """Prepare a new request's hand-off, if a decode instance will request its KV.
+
+        With ``n`` above 1, the samples have the same prompt, so all of them refer to the hand-off of ``first_sample``.
+        """
         request = record.request
         num_held_back = self._groups.num_held_back
         # Hand off no KV with vLLM's HiSparse offloading, which moves KV into the transferable blocks only some time after
@@ -528,16 +547,16 @@ class SchedulerSide:
         if num_held_back:
             self._cut_prompt(request, request.num_prompt_tokens - num_held_back)
         elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
-            # Leave the last prompt token out of the prefill. The decode instance does not load it, and vLLM's checksums can
-            # compare only blocks with equally many tokens.
+            # With sliding windows, the decode instance does not load the last prompt token's KV. Leave that token out of the
+            # prefill too, or vLLM's checksums of the last block would cover different tokens on the two instances and not match.
             record.prefill.uncomputed = request.prompt_token_ids[-1:]
             self._cut_prompt(request, request.num_prompt_tokens - 1)
 
     def _cut_prompt(self, request: Request, num_tokens: int) -> None:
-        """Shorten a prefill's prompt.
+        """Truncate a prefill request's prompt to ``num_tokens`` tokens, leaving the rest to the decode instance.
 
-        A drafter derives the last token's KV from the sampled token, so the prefill is forced to sample the first token that was
-        cut.
+        An EAGLE or MTP draft model computes the last token's KV from the token that is sampled next. To keep that KV right for
+        the full prompt, the request is forced to sample the first token that was removed.
         """
         if self._groups.lookahead:
             force_token(request, request.prompt_token_ids[num_tokens])
@@ -641,7 +660,8 @@ class SchedulerSide:
         for record in self._unfinished.values():
             if record.request.num_computed_tokens or is_loading(record.request):
                 record.is_stale = True
-                # The request's later blocks build on stale KV. A unique salt hides them from all other requests.
+                # This request keeps its KV from the old weights, so all blocks that it computes from now on are tainted too. A
+                # random cache salt keeps other requests from hitting them in the prefix cache.
                 record.request.cache_salt = uuid.uuid4().hex
                 rehash_blocks(record.request)
 

@@ -92,7 +92,7 @@ class RankReport(KVConnectorWorkerMetadata):
     first_tokens: dict[str, Sampled | TokenOutcome] = field(default_factory=dict)
 
     def aggregate(self, other: object) -> RankReport:
-        """Merge in the report of other ranks."""
+        """Return this report combined with ``other``. vLLM calls this to merge all ranks' reports of a step for the scheduler."""
         if not isinstance(other, RankReport):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
         return RankReport(
@@ -189,13 +189,16 @@ class WorkerSide:
             self.agent.send_first_tokens()
         self.agent.start()
         watch_unmapping(worker, self.agent.abandon_prefills)
-        self._copying = threading.Lock()  # This lock is held while the KV cache moves or a store copy starts.
+        # This lock keeps store reads and writes from starting while the KV cache is being relocated into or out of the sidecar's
+        # shared memory.
+        self._copying = threading.Lock()
         self._store: StoreWorker | None = None
         self._chains = Chains(groups)
         # Identify the engine to the store by a hash of its instance ID and data-parallel index. vLLM's engine ID may not be
         # unique, because the operator chooses it and data-parallel engines may share it.
         self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))
-        self._reported: object = None  # These are the fields of the SidecarStatus that was last sent to the scheduler.
+        # The sidecar status (address, sharding, store access) last sent to the scheduler, kept so that only changes are sent.
+        self._reported: object = None
         if settings.store_dir is not None:
             self._open_store(settings.store_dir, is_shared=False)
         self._may_wait = False  # This is set while the current step is empty and has not yet waited for transfers.
@@ -268,9 +271,9 @@ class WorkerSide:
             self.agent.note_step()
 
     def begin_plain(self, *, is_idle: bool) -> None:
-        """Start a step that has no transfers or store operations, like most decode steps.
+        """Start a step that has no KV transfers or store operations, like most decode steps.
 
-        The caller need not call :meth:`end`.
+        This is the fast path. Such a step has no KV to send or store afterwards, so it needs no call of :meth:`end`.
         """
         self._enter_step(is_idle=is_idle)
         if self._overlaps_steps and not is_idle:
@@ -322,7 +325,7 @@ class WorkerSide:
         return ended, len(fetched.requests - fetched.lost)
 
     def take_report(self) -> RankReport | None:
-        """Return and clear what the scheduler must learn after a step, or None if there is nothing."""
+        """Return and clear this rank's report to the scheduler (store results, weight changes, etc.), or None if it is empty."""
         store = self._store
         staging = self._staging
         stored = store.take_report() if store else _NO_STORE_REPORT
@@ -343,8 +346,9 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # Announce a non-empty ``target`` address, which tells the sidecar that it, and not the engine, allocates the pool's
-        # blocks.
+        # The sidecar must allocate the blocks of a store pool itself. By convention, it does so only for workers that register
+        # with a service address (``WorkerInfo.target``), and otherwise leaves allocation to the engine. So register with an
+        # address, and use the socket directory as a placeholder if the rank has none.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
@@ -357,7 +361,8 @@ class WorkerSide:
 
     def _describe_store(self, share: Share) -> WorkerInfo:
         fingerprint, shards = self._cache.describe_store(self._get_base_fingerprint(), share)
-        # Name no GPU for a store pool that several ranks share, so that it uses the NICs of all GPUs.
+        # The sidecar chooses a pool's NICs by the PCI address of its GPU. Leave that address empty for a store pool that several
+        # ranks share, so that the pool uses the NICs of all GPUs.
         gpu = self._store_info.pci_address if share.num_ranks == 1 else ""
         return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards, pci_address=gpu)
 

@@ -136,8 +136,8 @@ class StateLayer(Layer):
         parts = self._shards.parts
         if len(parts) == 1:  # Hash each recurrent state of the page separately, to leave out the padding between them.
             parts = tuple(Part(place.start, parts[0].num_shards, len(place)) for place in places if place)
-        # The page's byte ranges that are hashed together, keyed by the index of their recurrent state and by their number of
-        # tensor-parallel shards.
+        # A page can hold several recurrent states, such as Mamba's convolution and SSM states. This maps (state index, number of
+        # tensor-parallel shards) to the page's byte ranges that the audit hashes together.
         self._parts: dict[tuple[int, int], list[Part]] = {}
         for part in parts:
             number = next(number for number, place in enumerate(places) if part.offset in place)
@@ -188,7 +188,8 @@ class AttentionLayer(Layer):
         if reach := group.blocks.window or group.blocks.chunk:
             self._group += f" over {reach} tokens"
         self._interleave = engine.parallel_config.cp_kv_cache_interleave_size if self._dcp_size > 1 else size
-        # Context parallelism divides a kernel block's tokens among ranks, so each rank's blocks are digested whole.
+        # If decode context parallelism spreads the tokens that would share one hash over several ranks, no rank can compute that
+        # hash. Each rank then hashes its own blocks whole.
         if self._interleave % self._row_tokens:
             self._row_tokens = self._block_tokens
             self._heads = range(topology.rank, topology.rank + 1)
@@ -242,7 +243,9 @@ class AttentionLayer(Layer):
                 valid = range(max(0, tokens.start - offset), min(size, tokens.stop - offset))
                 if len(valid) < size:
                     self._clear_other_tokens(values[index - start], valid)
-            if self._is_cpu:  # On CPUs, a head has all its keys, and then all its values.
+            # Separate keys from values. The CPU backend stores all keys of a head before all its values, whereas other backends
+            # store each token's key and value side by side.
+            if self._is_cpu:
                 return values.reshape(*values.shape[:2], len(self._tensors), -1)
             return torch.unflatten(values, -1, (len(self._tensors), -1)).transpose(2, 3).flatten(3)
 

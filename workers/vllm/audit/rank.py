@@ -56,12 +56,14 @@ class RankSketcher:
         self._topology = topology
         self._weights = weights
         self._layers: list[list[Layer]] = []
-        self._is_due = False  # This is set while the current step has yet to do its share of audit work.
+        self._is_due = False  # Audits read a little KV in each engine step. This is true until the current step has done so.
         if is_rearranged(read_cache_groups(config)):
             report_off(OptionalFeature.AUDITS, "HiSparse rearranges the KV cache", is_expected=True)
         elif read_key():
             try:
-                self._describe_layers()  # The layers are described at start-up, because that takes too long for a step.
+                # Build the audit's reader for each layer at start-up, because doing so at the first audit would stall an engine
+                # step.
+                self._describe_layers()
             except Exception as error:  # noqa: BLE001 - A cache that only the audit misreads must not stop the engine.
                 report_off(OptionalFeature.AUDITS, f"the KV cache cannot be read: {error!r}")
 
@@ -88,7 +90,8 @@ class RankSketcher:
         starting = [each for each in self.tasks.values() if not each.has_started]
         for running in starting:
             self._start(running)
-        # A step that starts a task does no further audit work, because it has already copied the pages that will be overwritten.
+        # Continue hashing KV only in steps in which no audit task starts. That limits a step's delay, because starting a task
+        # already takes time to snapshot the KV pages that the request will overwrite.
         if not starting:
             advance(each.job for each in self.tasks.values())
 

@@ -79,9 +79,9 @@ class _Audit:
     seed: int = 0
 
     def copy_prompt(self) -> None:
-        """Refresh the audit's copy of the prompt, because a connector may shorten the prompt before it runs.
+        """Copy the request's prompt tokens into the audit, and do so again if a connector has since shortened the prompt.
 
-        This also derives the seed that selects the blocks to sample from the prompt's tokens.
+        The tokens also determine the random seed with which the audit chooses the KV blocks to compare with a recomputation.
         """
         if len(self.tokens) != self.length and compat.has_token_prompt(self.request):
             self.tokens = copy_tokens(self.request, self.length)
@@ -136,7 +136,8 @@ class AuditScheduler:
         # These audited requests have ended since the last step, and their last recurrent state has yet to be hashed.
         self._responses: list[_Audit] = []
         self._kept: Keeper[_Audit] = Keeper()
-        # The engine's settings and hardware are collected for audit reports at start-up, because that would delay a step.
+        # Audit reports describe the engine's settings and hardware. Collect that description at start-up, because doing so at the
+        # first audit would stall an engine step.
         self._description = self._describe_engine() if read_key() else None
         report_missing_key()
         watch_prefix_cache_resets(pool, self._reset_prefix_cache)
@@ -182,7 +183,8 @@ class AuditScheduler:
         self._restart(audit)
         audit.results.identity = self._weights.identity
         audit.num_cached = num_cached
-        # Record now whether the KV comes from a hand-off or the store, because planning a load clears do_remote_prefill.
+        # The audit reports whether external KV came from a hand-off or from the store. The request's do_remote_prefill flag tells
+        # which, and must be read now, because the connector clears it when it plans the load.
         audit.source = HANDOFF if request.kv_transfer_params.get("do_remote_prefill") else STORE
         audit.is_own_load = False
         audit.has_waited = False
@@ -197,11 +199,13 @@ class AuditScheduler:
         self._kept.expire()
         if not (self._running or self.is_busy):
             return ()
-        # A finished response's last recurrent state is digested only now, because vLLM cached it when it freed the request.
+        # Hash the final recurrent state of each audited request that has finished since the last step. That could not be done as
+        # it finished, because vLLM puts the state into its prefix cache only afterwards, when it frees the request.
         while self._responses:
             self._digest_response(self._responses.pop(), [()] * len(self._groups.members))
         for req_id, audit in self._running.items():
-            # The prompt is copied as early as possible, because the step that completes it has the most work.
+            # Copy the prompt's token IDs for the audit in the earliest possible step, to keep that cost out of the last prefill
+            # step, which already has the most audit work.
             audit.copy_prompt()
             if req_id in step.num_scheduled_tokens and not (audit.is_settled or audit.results.obstacle):
                 self._follow(audit, step)
@@ -239,11 +243,12 @@ class AuditScheduler:
         return None
 
     def _restart(self, audit: _Audit) -> None:
-        """Discard an audit's results so far, if vLLM has preempted or rewound its request."""
+        """Discard an audit's results so far, because vLLM will recompute its request's KV after a preemption or a failed load."""
         if audit.num_reused is None or audit.results.obstacle:
             return
         self._tasks.cancel(audit.results, NOT_KEPT)
-        if audit.reply is None:  # The audit can start over only if the router has not collected any of the old results.
+        # Start the audit over only if the router has not fetched any of the discarded results. Otherwise it stays cancelled.
+        if audit.reply is None:
             audit.results = Results(audit.results.identity)
         audit.num_reused = None
         audit.num_scheduled = 0
@@ -274,7 +279,10 @@ class AuditScheduler:
             self._tasks.start(audit.results, spans, audit.seed, get_adapter(request), is_urgent=not audit.order.wants_digests)
 
     def _begin(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
-        """Record how much KV a request has reused before its first step, and start digesting the part that was loaded."""
+        """At a request's first step, record how many of its tokens got their KV from a cache or a hand-off.
+
+        If the router wants exact hashes, also have the ranks hash any loaded KV that the prefill will change or free.
+        """
         request = audit.request
         num_replayed = self._replay_tokens if compat.is_replaying(request) else 0
         audit.num_reused = min(request.num_computed_tokens + num_replayed, audit.length)

@@ -11,8 +11,8 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-# The number of block boundaries before a prompt's last one at which sliding windows and recurrent states are hashed too. The
-# store keeps them at the last two boundaries, or one boundary earlier with a draft model.
+# An audit hashes sliding windows and recurrent states at a prompt's last block boundary, and at this many boundaries before it.
+# That covers the positions at which the KV store saves them: the last two boundaries, shifted back by one with a draft model.
 _NUM_TAIL_UNITS = 2
 
 
@@ -81,11 +81,13 @@ class RequestBlocks:
                 yield from self._locate(Purpose.DIGEST, number, range(max(start, first), end))
 
     def list_sketched(self, length: int, step_end: int) -> Iterator[Span]:
-        """Yield the KV to compare with a recomputation. That excludes circular buffers, and windows that vLLM rebuilds inexactly.
+        """Yield the token ranges whose KV the audit compares with a recomputation of the prompt, which has ``length`` tokens.
 
-        ``step_end`` exceeds the prompt's ``length`` if the step also runs draft tokens. vLLM then saves the recurrent state after
-        each token in a separate block, and the first of them, at the block table position for ``step_end``, has the prompt's
-        state.
+        Circular buffers are left out, and so are the sliding windows that vLLM rebuilds inexactly after a cache hit.
+
+        ``step_end`` is the token position at which the prompt's last step ends, including any speculative tokens. It is needed
+        because vLLM saves the recurrent state after the prompt in the block table entry for ``step_end``, and the states after
+        the speculative tokens in the following entries.
         """
         for number, group in enumerate(self.groups.members):
             if group.is_state:
@@ -108,7 +110,8 @@ class RequestBlocks:
         position = tokens.start // size
         blocks = list(self.tables[number][position : -(-tokens.stop // size)])
         has_gaps = not all(blocks)  # Block ID 0 is vLLM's null block, which stands in for a block that the request does not need.
-        # Blocks that have left their sliding window are looked up in the prefix cache, as the store does.
+        # A block that has left its sliding window is no longer in the request's block table. The connector can still write it to
+        # the KV store from vLLM's prefix cache, so the audit looks for it there too.
         if purpose is Purpose.DIGEST and has_gaps:
             for index in range(max(0, -(-self.num_reused // size) - position), len(blocks)):
                 blocks[index] = blocks[index] or self.find_cached((position + index + 1) * size, number)
@@ -121,7 +124,7 @@ class RequestBlocks:
 
 
 def _find_first_digested(group: Group, num_tokens: int) -> int:
-    """Return the first token of a sliding window to digest.
+    """Return the index of the first token whose KV the audit hashes, for a sliding window that ends at ``num_tokens``.
 
     The token index is rounded down so that the sender and the receiver of the KV hash the same token ranges. A mismatch of their
     hashes can then be traced to a layer.

@@ -38,7 +38,7 @@ class Results:
 class _Pending:
     results: Results
     blocks: list[KVCacheBlock]
-    num_ranks: int  # This many ranks have not finished the task.
+    num_ranks: int  # The number of ranks that have not finished this audit task yet.
 
 
 class Tasks:
@@ -70,7 +70,8 @@ class Tasks:
         if not spans or results.obstacle:
             return
         blocks: list[KVCacheBlock] = []
-        # Spans with equal block IDs share one tuple, so that it is pickled only once.
+        # Token ranges that lie in the same KV blocks share one tuple of block IDs, so that the audit task's message to the ranks
+        # pickles that tuple only once.
         held: dict[tuple[int, ...], tuple[int, ...]] = {}
         shared = [span if span.is_volatile else replace(span, blocks=held.setdefault(span.blocks, span.blocks)) for span in spans]
         for ids in () if is_urgent else held:

@@ -175,7 +175,8 @@ def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheForma
     vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
     """
     if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
-        # The fingerprint need not record the layers' order in memory, because this layout already lists them in model order.
+        # The layers' order in memory need not enter the fingerprint here. This cache's transfer layout lists its layers in model
+        # order, so peers match them correctly wherever vLLM has placed them.
         return ()
     groups = [list(group) for _, group in groupby(stages[0], lambda layer: layer.group)]
     actual = [[layer.name for layer in sorted(group, key=lambda layer: layer.view.offset)] for group in groups]
@@ -214,7 +215,8 @@ def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology
     if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
         return None
     specs = [spec for spec, _ in groupby(layer.spec for layer in layers)]
-    # No uniform layout is possible if the layers' order in memory depends on their division among pipeline stages.
+    # vLLM places layers with equal KV cache specs next to each other within each pipeline stage. If the specs alternate through
+    # the model, the layers' order in memory thus depends on the pipeline size, and one regular layout cannot describe it.
     if len(stages) > 1 and len(set(specs)) < len(specs):
         return None
     groups = [[layer.view for layer in group] for _, group in groupby(local, lambda layer: layer.group)]

@@ -101,10 +101,10 @@ class Groups:
         return any(group.is_state for group in self.members) and len(others) == 1 and not (others[0].window or others[0].chunk)
 
     def tokens(self, prompt_tokens: int) -> int:
-        """Return the number of prompt tokens to transfer.
+        """Return how many of a prompt's tokens have their KV handed off. The decode instance computes the rest.
 
-        With sliding windows the last token is left out. After a hit on the whole prompt, vLLM would recompute that token, but
-        would already have dropped the oldest token of its attention window.
+        With sliding windows, the last token is always left out. If vLLM got the whole prompt, it would still recompute that token
+        for its logits, but would lack the oldest token that it attends to, which has left the window by then.
         """
         return max(0, prompt_tokens - max(self.num_held_back, any(self.windows)))
 
@@ -113,8 +113,9 @@ class Groups:
 
         The draft model's KV for these tokens depends on later tokens, which the prefill instance could only guess.
 
-        This happens only with multi-module MTP, for which vLLM lengthens sliding windows by as many tokens. Recurrent states,
-        circular buffers and chunked attention cannot be rewound, so the result is 0 for them.
+        This happens only with multi-token prediction (MTP) that has several draft modules. vLLM then keeps enough extra tokens in
+        its sliding windows for the recomputation. The result is 0 for models with recurrent states, circular buffers or chunked
+        attention, which cannot go back to an earlier token.
         """
         if self.lookahead <= 1:
             return 0

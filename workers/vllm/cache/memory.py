@@ -56,9 +56,10 @@ class CacheMemory:
         return PageArray(offset - self._starts[index], stride, nbytes).view(self.buffers[index], num_rows)
 
     def view_pages(self, layout: Layout) -> list[DevicePages]:
-        """Return a view of each layer's pages in the KV cache.
+        """Return a view of each layer's pages in the KV cache, whose dimensions ``layout`` gives.
 
-        The cache's own axis order, if known, overrides that of ``layout``, which may be the KV store's layout.
+        If this object knows the cache's axis order (such as layer-major or block-major), it ignores the order in ``layout``. The
+        caller can thus pass the KV store's layout, which may have another order.
         """
         layout = replace(layout, order=self.order or layout.order)
         return [self.view(*location, layout.blocks) for location in layout.locate_pages()]

@@ -115,7 +115,8 @@ class RankCache:
     def store_layout(self) -> Layout | None:
         """The layout of this rank's share of each block in the KV store, or None if its blocks cannot be stored.
 
-        It omits the pipeline stage's range of layers, which the store's fingerprint records.
+        With pipeline parallelism it numbers this stage's layers from 0, because the store pool's fingerprint already says which
+        of the model's layers they are.
 
         The layout is layer-major even if the connector has chosen a block-major cache. The axis order is part of disk headers and
         object names, so changing it would hide the blocks that are already stored.
@@ -185,7 +186,8 @@ class RankCache:
             layout = self._choose_stored_format().layout
         except LayoutMismatchError:
             return None
-        # With decode context parallelism, ranks with the same heads hold different tokens, so they are not copies of each other.
+        # With decode context parallelism, ranks with the same KV heads hold different tokens. The layout must then not mark them
+        # as replicas, because the store has to keep each rank's data.
         return replace(layout, kind=Kind.HEADS, head_copies=1) if self._topology.dcp_size > 1 else layout
 
     def _choose_stored_format(self) -> CacheFormat:
@@ -325,7 +327,8 @@ def _read_layer(name: str, number: int, group: CacheGroup, cache: torch.Tensor, 
         is_replicated = is_latent(spec) or (group.blocks.is_ring and spec.max_tp_shards == 1)
         is_token_major = view.shape[1] > 1 and view.strides[1] < view.strides[2]
         details = f"{spec.kv_quant_mode.name} {is_token_major}"
-        # A circular buffer gets no element type and is sent as plain bytes, because its heads are not always sharded across
+        # Only a page of plain [heads, tokens, content] gets a dtype, and all others are transferred as opaque bytes. That
+        # includes the per-request circular buffers of some models, whose heads are not always sharded across tensor-parallel
         # ranks.
         if view.shape[2] == spec.block_size and not group.blocks.is_ring:
             dtype = _FLOAT_TYPES.get(str(cache.dtype), DType.UINT8 if _is_plain_fp8(spec) else None)
@@ -381,8 +384,9 @@ def read_shards(engine: VllmConfig, group: CacheGroup, layer: LayerCache, module
     tp_size = engine.parallel_config.tensor_parallel_size
     nbytes = layer.page_bytes // layer.num_kernel_blocks
     num_heads = layer.view.shape[1]
-    # A circular buffer is assumed to be replicated. If it is in fact sharded, its size differs between TP sizes, so the
-    # fingerprints will not match.
+    # Assume that a layer's per-request circular buffer is identical on all tensor-parallel ranks. A wrong assumption is safe: a
+    # sharded buffer's size depends on the TP size, so instances of different TP sizes get different fingerprints and refuse each
+    # other's KV.
     if layer.is_replicated or group.blocks.is_ring:
         return LayerShards((Part(0, 1, nbytes),), layer.encoding)
     if is_state(spec):
@@ -405,7 +409,8 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
         [dtype.itemsize for dtype in spec.dtypes],
         tp_size,
         values_first=is_mamba,
-        # The norm's n_groups is read, because the Mamba mixer's own n_groups also counts replicated groups.
+        # Read the model's number of Mamba-2 groups from the mixer's norm layer. The mixer's own n_groups is unsuitable, because
+        # it also counts the copies of groups that vLLM adds for tensor parallelism.
         has_one_group=is_mamba and getattr(getattr(module, "norm", None), "n_groups", None) == 1,
         alignment=get_state_alignment(spec),
     )
@@ -440,13 +445,14 @@ def _has_contiguous_heads(spec: Any, layer: LayerCache, module: Any) -> bool:
 
 
 def _count_heads(engine: VllmConfig, spec: Any, module: Any) -> int:
-    """Return a layer's total number of KV heads, for a rank that holds a single head.
+    """Return a layer's number of KV heads in the whole model, for a rank that holds one head, possibly a replicated one.
 
-    A wrong count cannot corrupt KV. Instances that count differently have different fingerprints and refuse each other. If the
-    count is too low, several prefill ranks seem to hold the same head, and a decode rank still reads from the one whose relative
-    position in the tensor-parallel group matches its own.
+    The number is inferred and may be wrong, but that cannot corrupt KV. Instances that infer different numbers have different
+    fingerprints and refuse each other's KV. If both infer too few heads, they mistake several prefill ranks for replicas. A
+    decode rank still reads the right one, because it picks the replica at its own relative position in the tensor-parallel group.
     """
-    # Some layers, such as a sparse-attention indexer, do not have the model's number of KV heads.
+    # Prefer the layer's own limit on TP shards to the model's number of KV heads, which does not apply to some layers, such as a
+    # sparse-attention indexer.
     if spec.max_tp_shards or not hasattr(module, "num_kv_heads"):
         return int(spec.max_tp_shards or 1)
     draft = engine.speculative_config and engine.speculative_config.draft_model_config

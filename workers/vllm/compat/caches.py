@@ -107,7 +107,7 @@ def read_cache_groups(config: KVCacheConfig) -> list[CacheGroup]:
 
 
 def is_extensible(engine: VllmConfig) -> bool:
-    """Return whether vLLM maps the KV cache's memory itself."""
+    """Return whether ``enable_extensible_kv_cache`` is on, with which vLLM itself maps and unmaps the KV cache's memory."""
     return bool(getattr(engine.cache_config, "enable_extensible_kv_cache", False))
 
 
@@ -178,10 +178,11 @@ def choose_cache_layout(engine: VllmConfig) -> str:
         frame = frame.f_back
     known = frame.f_locals if frame is not None else {}
     specs = known.get("kv_cache_specs", ())
-    # Compare the layers' configurations if there are any, because from vLLM 0.35 on a spec omits the sliding window.
+    # A block-major cache requires all layers to be alike. Check that on vLLM's layer_configs where they exist, because from vLLM
+    # 0.35 on the KV cache specs are equal even for layers with different sliding windows.
     layers = known.get("layer_configs", specs)
-    # Under a MultiConnector the layout stays layer-major, because all its children must request the same one. It is recognized by
-    # the copy of the configuration that it passes to them.
+    # Under a MultiConnector the layout stays layer-major, because all child connectors must request the same layout. A
+    # MultiConnector gives its children a copy of the VllmConfig, so having the original object proves that there is none.
     is_only_connector = known.get("vllm_config") is engine
     is_suitable = (
         is_only_connector
@@ -209,7 +210,8 @@ def _is_plain(spec: Any) -> bool:
         packing = (spec.page_size_padded, spec.state_content_bytes, spec.num_head_slots)
         is_float = mode == "NONE" and spec.dtype.is_floating_point and spec.dtype.itemsize > 1
         is_dense = not any(packing) and spec.tokens_per_state == 1 and not isinstance(spec.block_stride_alignment, int)
-    except AttributeError:  # Some specs, such as that of a recurrent state, lack these attributes.
+    except AttributeError:
+        # A KV cache spec without attention's quantization and padding fields, such as a Mamba spec, has no plain pages.
         return False
     return is_dense and (is_float or mode == "FP8_PER_TENSOR")
 

@@ -87,8 +87,8 @@ _WORKER = (
     *_need("vllm.config:ParallelConfig.", "cp_kv_cache_interleave_size worker_extension_cls enable_eplb", _FINGERPRINT),
     *_need("vllm.lora.worker_manager:", "WorkerLoRAManager._load_adapter(lora_request)", "to identify LoRA adapters"),
 )
-# The weight-update hooks are required only of GPU workers. A worker of another platform that lacks a hook cannot update its
-# weights that way.
+# The start-up check requires the weight update methods that kvferry wraps only on vLLM's GPU worker. If another platform's worker
+# lacks such a method, no weights can change through it, so there is nothing to wrap.
 _GPU_WORKER = "vllm.v1.worker.gpu_worker"
 _RELOAD = f"{_GPU_WORKER}:Worker.reload_weights"
 _WEIGHTS = (
@@ -144,7 +144,8 @@ def _check(needs: Sequence[Need], *, warns: bool = False) -> None:
     try:
         installed = version("vllm")
     except PackageNotFoundError:
-        # Skip the check, because vLLM has no version metadata if it is on the Python path without having been installed.
+        # vLLM is on the Python path but not installed as a package. It then has no version metadata, so the compatibility check
+        # is skipped.
         return
     if warns or find_missing(needs):
         check_engine("vLLM", installed, TESTED, needs)

@@ -6,8 +6,9 @@ from typing import Any
 
 from kvferry.workers.device.page_tables import PageTableBudget
 
-# vLLM's extensible KV cache keeps this much device memory free beyond the peak of its activations. Memory that vLLM has not
-# requested counts toward that margin.
+# With enable_extensible_kv_cache, vLLM leaves a safety margin of device memory free on top of its peak activation memory. The
+# margin is this fraction of that peak, but at least this many bytes. Memory outside vLLM's own budget counts toward the margin,
+# so kvferry must leave that much of it unused.
 _MIN_MARGIN_BYTES = 1 << 30
 _MARGIN_FRACTION = 0.75
 

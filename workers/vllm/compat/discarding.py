@@ -19,7 +19,10 @@ _NAMES = (
 
 
 def skip_discarded_output(client: Any) -> None:
-    """Patch an ``AsyncLLM`` to skip the text of prefills that kvferry's router has marked. Other routers may need that text."""
+    """Patch an ``AsyncLLM`` not to detokenize the output of prefill requests whose response text will be discarded.
+
+    kvferry's router flags such requests. Unflagged requests are unaffected, because other routers may need the text.
+    """
     if check_needs(OptionalFeature.BARE_PREFILLS, (Need(name, "to skip a prefill's output") for name in _NAMES)):
         intercept(client, "generate", _generate)
 

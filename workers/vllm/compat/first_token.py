@@ -116,7 +116,8 @@ def _find_final_status(scheduler: Any, request: Request, token: int) -> Any:
     if not scheduler.structured_output_manager.accept_tokens(request, [token]):
         return type(waiting).FINISHED_ERROR
     final = request.status if check_stop(request, scheduler.max_model_len) else None
-    # Restore the waiting status, because vLLM's ``finish_requests`` skips a request that already has a final one.
+    # vLLM's check_stop may have marked the request as finished. Undo that, because the caller ends the request with
+    # ``finish_requests``, which would skip one that is already marked.
     request.status = waiting
     return final
 
@@ -184,7 +185,10 @@ class LegacyBatch:
         self._tokens: dict[str, int] = {}
 
     def expect(self, tokens: Mapping[str, int]) -> None:
-        """Set the first tokens of the requests that the runner is about to add."""
+        """Record the first tokens that prefill instances have sampled, by request ID, for the V1 model runner's next batch.
+
+        Each token becomes its request's output when the runner adds that request to the batch.
+        """
         import torch
 
         self._tokens = dict(tokens)

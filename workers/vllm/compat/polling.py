@@ -28,7 +28,9 @@ class StepReaders:
     """
 
     def __init__(self) -> None:
-        self._queues: list[tuple[Any, float]] | None = None  # Each queue is listed with its original spin time in seconds.
+        # vLLM's message queues that this process reads, each with the seconds for which vLLM would busy-poll it, so that this
+        # setting can be restored.
+        self._queues: list[tuple[Any, float]] | None = None
         self._is_blocking = False
 
     def set_blocking(self, is_blocking: bool) -> None:
@@ -67,7 +69,7 @@ class IdleAffinity:
             self._original = own
 
     def work(self) -> None:
-        """Restore the original affinity."""
+        """Let the thread run on all its original CPU cores again, after it was confined to one while the engine was idle."""
         if self._original is not None:
             self._set_affinity(self._original)
             self._original = None
@@ -116,16 +118,18 @@ def _find_queues() -> list[Any]:
         condition = getattr(queue, "_spin_condition", object())
         if all(hasattr(condition, name) for name in names):
             found.append(queue)
-        elif condition is not None:  # The reader of a queue from another host has no spin condition, which is not a fault.
+        # A _spin_condition of None is normal for a queue whose writer is on another host. Any other unexpected value means that
+        # this vLLM release cannot be patched.
+        elif condition is not None:
             report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks MessageQueue._spin_condition or its fields")
     return found
 
 
 def _block(condition: Any, timeout_ms: float | None = None) -> None:
-    """Block until the queue's writer sends a notification.
+    """Block until the writer of a vLLM message queue signals a new message, instead of busy-polling the queue.
 
-    ZeroMQ can drop a notification that closely follows another. The timeout is therefore the time since the last message, so that
-    a dropped notification causes only a short delay.
+    ZeroMQ can drop a signal that closely follows another. The wait therefore lasts at most as long as the time that has passed
+    since the last message. It is thus short exactly when a signal may have been dropped.
     """
     age_ms = 1e3 * (time.monotonic() - condition.last_read)
     type(condition).wait(condition, math.ceil(max(0, age_ms if timeout_ms is None else min(age_ms, timeout_ms))))

@@ -1,8 +1,9 @@
 """Makes vLLM's scheduler keep a request waiting whenever ``get_num_new_matched_tokens`` returns None.
 
-The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. vLLM
-ignores the None for a request that may not load external KV: one with prompt logprobs, or from 0.36 on one whose load has failed.
-This module therefore lifts that restriction from the request until the step has been scheduled without it.
+The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. But vLLM
+ignores the None, and schedules the request, if it has ``skip_reading_external_kv`` set: one with prompt logprobs, or from 0.36 on
+one whose load has failed. This module therefore clears that flag on a postponed request while vLLM schedules the step, and
+restores it afterwards.
 """
 
 from __future__ import annotations

@@ -157,7 +157,10 @@ def mark_junction(request: Request, num_tokens: int) -> None:
 
 
 def mark_checkpoint(request: Request, num_tokens: int, num_computed: int) -> None:
-    """Have vLLM save the recurrent state after ``num_tokens`` tokens, unless a save beyond ``num_computed`` is pending."""
+    """Have vLLM save the request's recurrent state after ``num_tokens`` tokens, unless another save is still pending.
+
+    vLLM keeps only one such position per request. It is pending while it lies beyond the ``num_computed`` tokens computed so far.
+    """
     if getattr(request, "shared_prefix_boundary", 0) <= num_computed < num_tokens:
         mark_junction(request, num_tokens)
 

@@ -90,7 +90,8 @@ def list_connectors(engine: VllmConfig) -> list[type]:
 
 def restore_outputs(request: Request, tokens: list[int]) -> None:
     request.append_output_token_ids(tokens)
-    # Clear the prefill statistics, as vLLM does after the first token. It asserts that they cover only the prompt.
+    # Clear the request's prefill_stats, as vLLM does once a request has output. vLLM asserts that they count only prompt tokens,
+    # which would not hold for a request that starts with restored output tokens.
     request.prefill_stats = None
 
 
@@ -169,7 +170,11 @@ def build_discarded(request: Any, *, owns_handoff: bool) -> Any:
 
 
 def forget_media(client: Any, prompt: Any) -> None:
-    """Make an ``AsyncLLM`` send the media of a rendered ``prompt`` again, because the engine has not got them."""
+    """Remove a ``prompt``'s media from the API server's record of what it has already sent to the engine core.
+
+    Call this if the prompt was preprocessed but never submitted. A later request with the same media would otherwise omit their
+    data, which the engine core has never received.
+    """
     if not isinstance(prompt, dict) or not prompt.get("mm_hashes"):
         return
     hashes = [each for of_modality in prompt["mm_hashes"].values() for each in of_modality]
@@ -237,7 +242,10 @@ def find_final_output(state: Any) -> Any:
 
 
 def end_results(state: Any) -> None:
-    """Close the output stream of a request whose last sequence has finished while its earlier output was replayed."""
+    """End the output stream of vLLM's ``RequestState`` for a resumed request that has nothing left to generate.
+
+    Replaying the previous instance's output has finished all its sequences, so no output of the engine will end the stream.
+    """
     from vllm.outputs import STREAM_FINISHED
 
     state.queue.put(STREAM_FINISHED)

@@ -144,7 +144,9 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
-    """Return a function that says whether a running step is still keeping vLLM's scheduler from freeing blocks.
+    """Return a function that says whether a step is in flight whose KV blocks vLLM will not free before it ends.
+
+    While that is true, newly allocated blocks cannot be in use by that step, so a load may write them at once.
 
     Call this while vLLM creates its scheduler.
     """

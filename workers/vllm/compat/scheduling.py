@@ -104,8 +104,9 @@ class Queues:
     def put_first(self, request: Request, leader: Request) -> None:
         """Put a dequeued request at the head of vLLM's waiting queue, or with priority scheduling just ahead of ``leader``.
 
-        ``leader`` is the moving request whose KV ``request`` hands off. ``request`` overtakes waiting requests that already hold
-        blocks only while ``leader`` is running. Otherwise it could block them while waiting forever for their blocks.
+        ``leader`` is a request that migrates to another instance, and ``request`` is the prefill request that hands its KV off.
+        ``request`` overtakes waiting requests that already hold blocks only while ``leader`` is running. Otherwise it could block
+        them while waiting forever for their blocks.
         """
         request.priority = leader.priority
         request.arrival_time = math.nextafter(leader.arrival_time, -math.inf)

@@ -168,7 +168,8 @@ def _run_coordinator(*args: Any, **kwargs: Any) -> None:
     from vllm.v1.engine.coordinator import DPCoordinatorProc
 
     _guard_child()
-    # Find vLLM's unpatched function. A forked process has inherited the saved one, and a spawned one has imported it afresh.
+    # Call vLLM's original run_coordinator, which this function replaces. A forked child inherits the parent's saved reference to
+    # it. A spawned child imports vLLM afresh, so its class still has the original.
     original = _coordinator_mains[0] if _coordinator_mains else DPCoordinatorProc.run_coordinator
     original(*args, **kwargs)
 

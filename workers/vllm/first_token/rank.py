@@ -49,7 +49,8 @@ class RankTokens:
 
     def begin_step(self, tokens: StepTokens | None, senders: Senders) -> None:
         """Prepare to send the first tokens that this step samples. ``senders`` has a send function for each prefill."""
-        # If the previous step sampled nothing, its hand-offs still wait, and are ended without a token.
+        # A hand-off stays open until its first token is sent. If the previous step did not run the sampler, complete its
+        # hand-offs now with a message that says that there is no token.
         _send_tokens(self._senders, {}, {})
         self._senders = senders
         self._settings = {} if tokens is None else tokens.settings
@@ -60,8 +61,8 @@ class RankTokens:
             if not self._is_enabled:
                 self._received[load.request] = TokenOutcome.ENGINE
             elif load.adapter is not None and (adapters is None or load.adapter.id not in adapters.list_loaded()):
-                # Do not use the received first token if its LoRA adapter is not loaded yet, because the adapter's files may still
-                # change.
+                # Discard the prefill instance's first token if this rank has not loaded the request's LoRA adapter yet. The
+                # adapter's files could change before it does, and the rest of the output would then come from other weights.
                 self._received[load.request] = TokenOutcome.ADAPTER
             else:
                 self._received[load.request] = decode(metadata, self._vocab_size) or TokenOutcome.NOT_SENT

@@ -51,7 +51,9 @@ class FirstTokens:
         self._scheduler = find_on_stack("SchedulerInterface")
         self._candidates: dict[str, _Candidate] = {}
         self._due: dict[str, int] = {}  # These first tokens will be added to the current step's outputs.
-        self._adopted: dict[str, int] = {}  # These first tokens have been emitted, but their requests have not run yet.
+        # The first tokens from prefill instances, by request ID, that have been output but not yet passed to the model runner,
+        # which gets each when its request is first scheduled.
+        self._adopted: dict[str, int] = {}
         self._counts = Counter[TokenOutcome]()
         self._obstacle = self._check_engine(groups)
         if self._obstacle is None:
@@ -121,7 +123,8 @@ class FirstTokens:
             self._counts[self._obstacle] += 1
             return
         request = self._scheduler.requests.get(load.request)
-        # The request may have finished by now, because vLLM can plan a load between two steps.
+        # A request that has ended since its KV load was planned needs no first token. That can happen because vLLM can plan a
+        # load between two steps.
         if request is None or request.is_finished():
             return
         obstacle = find_obstacle(request)
@@ -134,7 +137,9 @@ class FirstTokens:
 
     def _decide(self, candidate: _Candidate) -> Sampled | TokenOutcome:
         request = candidate.request
-        if request.num_computed_tokens < request.num_prompt_tokens:  # vLLM has rewound the request, because its load failed.
+        # After a failed KV load, vLLM lowers num_computed_tokens to recompute the prompt. The prefill instance's first token is
+        # then not used.
+        if request.num_computed_tokens < request.num_prompt_tokens:
             return TokenOutcome.FAILED_LOAD
         if isinstance(candidate.received, TokenOutcome):
             return candidate.received

@@ -22,7 +22,10 @@ _IGNORED = frozenset(
 
 
 def find_obstacle(request: Request) -> TokenOutcome | None:
-    """Return why a request must sample its first token itself, whatever the other instance's settings are."""
+    """Return why a decode request cannot use the first token that its prefill instance sampled, or None if it may.
+
+    This checks only the request itself, such as whether it has a seed. The two instances' settings are compared separately.
+    """
     params = request.sampling_params
     if params is None or request.resumable or getattr(params, "trace_decode_token_ids", None):
         return TokenOutcome.ENGINE
@@ -33,12 +36,13 @@ def find_obstacle(request: Request) -> TokenOutcome | None:
     # A seeded request samples locally, because it would also need the state of the prefill instance's random generator.
     if params.seed is not None and params.temperature:
         return TokenOutcome.SEED
-    # The prefill instance's token ignores min_tokens, because routers remove that setting from the prefill request.
+    # With min_tokens, the decode instance must sample the first token itself. Routers remove min_tokens from the prefill request,
+    # so the prefill instance could sample a stop token too early.
     if params.min_tokens:
         return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
-    # Sample the first token locally if a router audits the request without asking for exact KV hashes. Such a router cannot check
-    # a token from the prefill instance.
+    # If the router audits this request's KV, it can verify a first token from the prefill instance only in the kind of audit that
+    # uses exact KV hashes. For any other audit, the decode instance samples that token itself.
     if order is not None and not order.wants_digests:
         return TokenOutcome.AUDIT
     return None

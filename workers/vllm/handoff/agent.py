@@ -135,7 +135,8 @@ class TransferAgent(Runtime):
         for request in plan.failed:
             self._loads.abort(request, CancelledByCallerError("the load has failed on another rank"))
         for method, sources in ((api.DECLINE, plan.declined), (api.RENEW, plan.renewed)):
-            # The ranks divide the prefill instance's sidecars among themselves, so that each sidecar is notified once.
+            # Each of the prefill instance's sidecars must be told only once to free or keep a prompt's KV. All decode ranks run
+            # this code, so they divide the sidecars' addresses among themselves round-robin.
             for source in sources:
                 addresses = list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]
                 self.notify(method, source.name, addresses)
@@ -156,8 +157,8 @@ class TransferAgent(Runtime):
         """Start receiving KV from prefill instances."""
         prefix = self.prefix if any(load.in_step for load in loads) else None
         self._loads.start(loads, prefix)
-        # If the sidecar is lost, abort a load for which this step waits (split prefill). The load could end only in the next
-        # step, which would be a deadlock.
+        # If this step would block on KV that is still arriving (split prefill) and the sidecar connection is lost, abort that
+        # load now. Loads of a lost sidecar otherwise end only at the start of the next step, so this step would wait forever.
         if prefix and self.connection.is_lost:
             prefix.give_up()
 

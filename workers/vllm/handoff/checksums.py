@@ -30,7 +30,8 @@ class ChecksumOffer:
     def __init__(self, engine: HandoffEngine, prompt: Prompt, num_shards: int) -> None:
         self._engine = engine
         name = name_shard(_name_offer(prompt.name), 0, num_shards)
-        # The checksums' hand-off has one placeholder block, which makes the decode rank wait until the checksums are published.
+        # The checksums travel as the metadata of a hand-off without KV. It declares one dummy block, which becomes available only
+        # with the checksums, so that a decode rank that asks early waits for them.
         self._out = Outgoing(Offer(new_key(), name, (1,), prompt.digest), lambda *_: None)
         engine.sender.offer(self._out)
 
@@ -52,10 +53,10 @@ class ChecksumOffer:
 
 
 def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], None]) -> Incoming:
-    """Return a transfer without KV that fetches the prefill instance's checksums for ``load`` into its ``metadata``.
+    """Return a transfer that fetches vLLM's KV checksums for ``load`` from the prefill instance, into its ``metadata``.
 
-    Start it once the KV has arrived. A prefill instance that computes checksums has announced them by then, so one that has not
-    can refuse at once.
+    Start it only after the KV has arrived. A prefill instance with checksums enabled has registered their hand-off by then, so
+    the request can fail at once, instead of waiting, if there is no such hand-off.
     """
     source = load.source
     request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)

@@ -1,7 +1,8 @@
 """Plans which blocks each prefill step makes readable, and keeps vLLM from reusing blocks that a transfer may still access.
 
 vLLM frees the blocks of an aborted or preempted request at once, and may zero them before a rank learns of it. The scheduler
-therefore takes its own references, called a hold, until every rank has released them.
+therefore takes its own references, called a hold, on those blocks until every rank has reported that its transfers are done with
+them.
 
 Decode ranks can request a prompt's finished blocks from its first step on, but the scheduler holds all of them only from its last
 step on. Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each KV
@@ -33,7 +34,8 @@ __all__ = ["StagingPlanner"]
 @dataclass(slots=True)
 class _Hold:
     blocks: list[KVCacheBlock]
-    num_ranks: int  # This many ranks have not released the held blocks yet.
+    # The number of ranks whose transfers may still access the blocks. At 0, the scheduler drops its references on them.
+    num_ranks: int
 
 
 class _Attempt(NamedTuple):

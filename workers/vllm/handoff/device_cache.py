@@ -134,7 +134,10 @@ class DeviceCache:
         return self.packer
 
     def hold_until(self, hold: int | LoadHold, work: Sequence[Work]) -> None:
-        """Keep the scheduler from freeing the blocks that ``hold`` identifies until all copies and transfers in ``work`` end."""
+        """Keep a set of KV blocks allocated until all copies and transfers in ``work`` have ended.
+
+        ``hold`` is the ID of the scheduler's extra references on those blocks. The rank reports it once ``work`` has ended.
+        """
         self._holds[hold] = work
 
     def take_released(self) -> tuple[int | LoadHold, ...]:

@@ -35,12 +35,15 @@ class IdleSteps:
         self._pause_seconds = min(_PAUSE_FRACTION * (now - self._unchanged_since), _MAX_PAUSE_SECONDS)
 
     def note_change(self) -> None:
-        """Record a new request or a rank's report, after which the next step may have work."""
+        """Cancel the pause between empty steps, because a new request or a rank's report may have given the engine work."""
         self._unchanged_since = math.inf
         self._pause_seconds = 0.0
 
     def take_pause(self) -> float:
-        """Return the seconds for which the next step can wait, unless a request arrives."""
+        """Return and reset the seconds for which an engine that only polls for KV should sleep before its next step.
+
+        A new request ends that sleep early.
+        """
         seconds = self._pause_seconds
         self._pause_seconds = 0.0
         return seconds if seconds >= _MIN_PAUSE_SECONDS else 0.0

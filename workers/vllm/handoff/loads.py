@@ -85,7 +85,8 @@ class _Loading(Struct, eq=False):
     first_token: bytes = b""
     error: Exception | None = None
     is_aborted: bool = False
-    is_held: bool = False  # The load was reported as failed while its blocks may still be written.
+    # Whether the load has failed while the peer's GPU may still write its blocks, which must therefore stay allocated.
+    is_held: bool = False
     has_ended: bool = False
 
     def done(self) -> bool:
@@ -114,8 +115,8 @@ class Loads:
         self._shards = shards
         self._topology = topology
         self._loading: dict[RequestId, _Loading] = {}
-        # Each entry has a load that has ended, whether it succeeded, and whether vLLM must recompute it. None only wakes a
-        # waiter.
+        # Passes ended loads to the engine thread as (load, whether it succeeded, whether vLLM must recompute the prompt). An
+        # entry of None only wakes that thread.
         self._ended = SimpleQueue[tuple[_Loading, bool, bool] | None]()
 
     @property
@@ -295,7 +296,7 @@ class Loads:
     def _hold(self, loading: _Loading, part: Incoming) -> None:
         """Report a failed GPU-to-GPU load at once, and have its blocks kept allocated until the peer's writes have ended.
 
-        Such a load consists of a single transfer, so there is no other one to wait for.
+        ``part`` is the transfer that has failed. A GPU-to-GPU load has no others, so the whole load ends with it.
         """
         loading.error = loading.error or part.error
         loading.is_held = True

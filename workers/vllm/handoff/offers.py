@@ -79,8 +79,8 @@ class Offers:
     """
 
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
-        # Ranks other than 0 may announce a prefill to their sidecar late, to batch messages, because the router waits only for
-        # the announcement of rank 0.
+        # Each rank tells its sidecar when it starts a prefill, so that decode ranks can request the KV. The router waits only for
+        # rank 0 to do so. The other ranks may therefore delay that message, to batch it with later ones.
         self._defers_offers = cache is not None and rank > 0
         self._offers_checksums = rank == 0
         # If set, the hand-off of a whole prompt stays open until the prompt's first sampled token has been sent too.
@@ -93,15 +93,17 @@ class Offers:
         self._prefills: dict[RequestId, _Prefill] = {}
         # The last prefill step of these requests has started, so vLLM will keep their blocks until they are reported as sent.
         self._completed: set[RequestId] = set()
-        self._finished: set[RequestId] = set()  # vLLM has finished these requests, but their KV is still offered.
-        self._ending: list[_Prefill] = []  # The current step completes these prefills.
+        # The requests that vLLM has finished, but whose KV decode instances can still fetch.
+        self._finished: set[RequestId] = set()
+        self._ending: list[_Prefill] = []  # The prefills whose last prompt tokens the current step computes.
         self._chunks: Sequence[Chunk] = ()
-        # The current step may still write these cached prefixes, so decode ranks may read them only after it.
+        # The prefix cache hits of starting prefills whose blocks the current step may still write, for example for another
+        # request. Decode ranks may read them only after the step.
         self._prefixes: Sequence[Prefix] = ()
         # The prefills whose hand-offs have not ended, so that transfers may still read their blocks.
         self._open: dict[_Prefill, None] = {}
-        # The transfer IDs of recently failed hand-offs. A new sidecar session cancels them, as decode ranks may still wait for
-        # them.
+        # The transfer IDs of recently failed hand-offs. After the rank reconnects to its sidecar, it cancels these hand-offs
+        # there, because decode ranks may still be waiting for their KV.
         self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)
 
     @property
@@ -192,7 +194,9 @@ class Offers:
         # could lack room for other hand-offs, which must finish before the preempted prefill has room to resume.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
-            self._completed.discard(request)  # vLLM has freed the request's blocks, and would fail if they were reported as sent.
+            # Never report an aborted or preempted prefill to vLLM as finished sending. vLLM has already freed its blocks, and
+            # would fail on that report.
+            self._completed.discard(request)
         for request in plan.unwanted:
             self._withdraw(self._prefills.get(request))
         for request, checksums in plan.checksums:
@@ -252,7 +256,8 @@ class Offers:
         for shard, out in enumerate(prefill.offers):
             blocks = self._shards.blocks(chunk.blocks, shard)
             if self._cache is None:
-                # The KV cache is in the sidecar's shared memory, so `prefetch` copies nothing and only makes the blocks readable.
+                # The sidecar can read this KV cache in place, through shared memory. `prefetch`, which otherwise copies blocks to
+                # staging buffers, then only marks them as ready to send.
                 self._sender.prefetch(out, chunk.first, blocks, after, [])
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
@@ -262,14 +267,16 @@ class Offers:
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
-        # If the KV cache is in the sidecar's shared memory, the remaining blocks were announced to the sidecar as one range when
-        # the step began. They must therefore be marked as complete as one range too.
+        # If the sidecar reads the KV cache in place, it was told at the start of the step that the prompt's remaining blocks are
+        # being computed, as one range. The message that they are ready to send must name that same range.
         if self._cache is None:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # A hand-off that reshards KV announces its last blocks before they are computed, so that the decode rank has time
-                # to plan their transfer. That rank requests the earlier blocks separately, so they are not delayed.
+                # The sidecar normally learns of the prompt's last blocks only once they are computed, or it would batch them with
+                # earlier blocks and delay those. If the hand-off reshards KV, it learns of them at once, which gives the decode
+                # rank time to plan their transfer. That delays nothing, because such a rank requests the earlier blocks
+                # separately.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -280,7 +287,10 @@ class Offers:
                 copies += out.list_downloads()
 
     def _offer(self, prompt: Prompt) -> _Prefill:
-        """Return the current prefill attempt for ``prompt``. If there is none, start one and offer its KV."""
+        """Return the hand-off state of ``prompt``'s running prefill.
+
+        For a prefill that is new or restarts after a preemption, create that state and let decode instances request its KV.
+        """
         prefill = self._prefills.get(prompt.request)
         if prefill is not None and not (prefill.prompt.blocks or prefill.is_abandoned):
             if (prefill.prompt.digest, prefill.prompt.lengths) != (prompt.digest, prompt.lengths):
@@ -334,7 +344,7 @@ class Offers:
                 prefill.checksums.withdraw()
 
     def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Payload:
-        # The device cache exists here, because a rank without staging buffers refuses requests for resharded KV.
+        # Only ranks with staging buffers, which self._cache manages, accept requests for resharded KV, so it cannot be None here.
         assert self._cache is not None  # noqa: S101
         tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)

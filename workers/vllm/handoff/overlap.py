@@ -1,8 +1,9 @@
 """Decides which hand-offs and store reads may write their blocks while the previous step still runs. Pure (no I/O).
 
 A load must wait for every queued kernel that uses its blocks. With asynchronous scheduling, the queue holds a whole step. But
-vLLM frees a step's blocks only once it has that step's output, so new blocks are unused by the step in flight.
-Earlier steps are still waited for, because a draft model runs after its step's output has been sent.
+vLLM frees a step's blocks only once it has that step's output, so the step in flight cannot use a load's newly allocated blocks.
+The load must still wait for the steps before that one, because a draft model's kernels can run after vLLM has received their
+step's output and freed its blocks.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ __all__ = ["OverlapPlanner"]
 class OverlapPlanner:
     """Marks the KV loads that may write their blocks while the previous engine step is still running.
 
-    ``has_fenced_step`` returns whether the last non-empty step is still in flight, with none of its blocks freed.
+    ``has_fenced_step`` returns whether the last non-empty step is still in flight, and vLLM defers freeing its blocks until it
+    ends. Only then are a load's newly allocated blocks certain to be unused by that step.
     """
 
     def __init__(self, has_fenced_step: Callable[[], bool]) -> None:

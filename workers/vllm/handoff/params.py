@@ -66,7 +66,9 @@ class Renewals:
 
     def __init__(self, seconds: float) -> None:
         self._interval = seconds / _RENEWALS_PER_LEASE
-        self._queued: dict[RequestId, tuple[float, Source]] = {}  # The entries are ordered by the time of their next renewal.
+        # Maps each queued request to the time at which its KV lease must next be renewed, and to the prefill instance that has
+        # the KV. The earliest renewal comes first.
+        self._queued: dict[RequestId, tuple[float, Source]] = {}
 
     def add(self, request: RequestId, source: Source, now: float) -> None:
         self._queued[request] = now + self._interval, source

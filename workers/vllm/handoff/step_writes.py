@@ -24,9 +24,10 @@ class Written(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """A step's write of the KV from token ``first`` on.
+    """Records that an engine step writes one request's KV from token ``first`` on.
 
-    It affects the prompts that have ``block_hash`` at ``hash_index``, or all prompts if ``block_hash`` is None.
+    Another prompt shares the written blocks through the prefix cache if its block hash number ``hash_index`` equals
+    ``block_hash``. If ``block_hash`` is None, every prompt is assumed to share them.
     """
 
     first: int
@@ -38,7 +39,9 @@ _ANYTHING = (_Write(0),)
 
 
 class StepWrites:
-    """Tracks which KV the last two non-empty steps write. ``hash_tokens`` is the number of tokens per block hash.
+    """Tracks which KV blocks the last two non-empty steps write, so that a hand-off does not send them before they are filled.
+
+    ``hash_tokens`` is the number of tokens that each of vLLM's block hashes covers.
 
     If ``follows_all_steps`` is false, steps are inspected only while a prefill awaits a hand-off, and all others are assumed to
     write any block. That saves work on an engine that seldom prefills.
@@ -62,7 +65,10 @@ class StepWrites:
             self._current = self._list_writes(step, requests)
 
     def count_written(self, request: Request) -> Written:
-        """Return how many tokens of a starting request's cached prefix were written before the previous and current steps."""
+        """Return how many tokens of a new request's prefix cache hit are already computed, and so can be sent early.
+
+        The result has two counts: the tokens whose KV was complete before the previous step, and before the current step.
+        """
         before_current = _find_first_write(request, self._current, request.num_computed_tokens)
         return Written(_find_first_write(request, self._previous, before_current), before_current)
 
@@ -70,16 +76,17 @@ class StepWrites:
         writes = []
         for req_id, num_tokens in step.num_scheduled_tokens.items():
             request = requests[req_id]
-            # Cap the position of the first write, because an asynchronous scheduler counts draft tokens as computed until they
-            # are rejected, and their KV is then written again.
+            # The step may start writing KV before num_computed_tokens, so start at the request's last known token at the latest.
+            # With asynchronous scheduling, that count includes draft tokens that may yet be rejected, whose positions are then
+            # written again.
             first = min(request.num_computed_tokens, request.num_tokens - 1)
             index = first // self._hash_tokens
             # Skip a request that completes no block in this step, because other requests can hit only on complete blocks.
             if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:
                 continue
             if hashes := request.block_hashes:
-                # Fall back to the request's last block hash, because a block whose last token is still being sampled has none
-                # yet.
+                # The written block is identified by its prefix cache hash. It has none yet if its last token is still being
+                # sampled, so use the request's latest hash then, which every prompt that shares the block has too.
                 index = min(index, len(hashes) - 1)
                 writes.append(_Write(first, index, hashes[index]))
             else:

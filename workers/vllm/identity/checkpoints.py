@@ -22,8 +22,8 @@ __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
-# model_share counts as a file format, because it loads the safetensors files if no peer serves the weights. Weights that do come
-# from a peer are identified in ``copies.py``.
+# With --load-format model_share, vLLM copies the weights from a running peer, and reads the safetensors files only if there is
+# none. It is listed here for that fallback. ``copies.py`` identifies weights that do come from a peer.
 _FILE_FORMATS |= {"model_share"}
 _MISTRAL_CONFIG = "params.json"
 

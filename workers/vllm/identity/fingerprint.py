@@ -103,7 +103,9 @@ def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: S
         yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
     if layout.layers < layout.total_layers:
         yield f"layers {layout.first_layer} to {layout.held_layers[-1]} of {layout.total_layers}"
-    if len(groups) > 1:  # The fingerprint describes the KV cache groups, because a block holds different layers in each of them.
+    # With several KV cache groups, a block holds only the layers of its group. Instances must therefore group their layers alike
+    # to share KV, so the grouping enters the fingerprint.
+    if len(groups) > 1:
         yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
 
 

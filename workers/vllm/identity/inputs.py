@@ -123,7 +123,8 @@ class Adapters:
         self._on_load = on_load
         self._manager = manager
         self._on_swap = on_swap
-        # The digest of each adapter as last loaded is kept under its ID, and also under its name and path.
+        # The content hash of each LoRA adapter at its latest load, keyed both by its ID and by its (name, path). A different hash
+        # under either key shows that the adapter's weights have been replaced.
         self._digests: dict[int | tuple[str, str], str | None] = {}
         self.files = AdapterFiles(manager.lora_config)
         watch_adapter_loads(manager, self._load)

@@ -58,12 +58,13 @@ class ModelTimeline:
     """The weights and adapters of all ranks, as of the step whose output the scheduler is processing."""
 
     def __init__(self) -> None:
-        # The reported changes of weights or adapters that have yet to be applied, each with the last step planned before its
-        # report.
+        # The ranks' reports of new weights or adapters, kept until the scheduler processes the output of the first step that they
+        # affect. Each is paired with the number of the latest step scheduled when it arrived, up to which steps may reuse KV of
+        # the old weights.
         self._pending: list[tuple[ModelChange, int]] = []
         # The digest of the weights that each rank has loaded, keyed by LoRA adapter ID (0 for the base model) and then by rank.
         self._rank_names: dict[int, dict[int, str]] = {}
-        # One digest of the weights over all ranks, keyed by LoRA adapter ID (0 for the base model).
+        # Maps each LoRA adapter ID (0 for the base model) to a hash of its weights, which combines the hashes from all ranks.
         self._names: dict[int, str] = {}
         # The last step that may have used KV from replaced weights, keyed by LoRA adapter ID (0 for the base model).
         self._last_stale_steps: dict[int, int] = {}
@@ -76,7 +77,10 @@ class ModelTimeline:
         self._pending += [(change, last_planned_step) for change in changes]
 
     def advance(self, step: int) -> bool:
-        """Apply the changes that precede ``step``, and return whether they have replaced any weights or adapter."""
+        """Apply the reported loads of weights and adapters that happened before step number ``step``.
+
+        Returns whether any of them replaced earlier weights or an earlier adapter with different content.
+        """
         last_planned_steps = {}
         for change, last_planned_step in self._pending:
             if change.after_step < step:

@@ -71,7 +71,8 @@ class WeightWatcher:
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
         self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
         self._update = Update()
-        self._in_session = False  # This is set between start_weight_update and finish_weight_update.
+        # Whether a weight update is under way: vLLM has called start_weight_update, but not yet finish_weight_update.
+        self._in_session = False
         self._may_have_changed = False
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
@@ -113,7 +114,7 @@ class WeightWatcher:
         return rank < len(view.sequences) and view.sequences[rank] == self.report.sequence
 
     def take_reports(self) -> tuple[WeightReport, ...]:
-        """Return the report that the scheduler has not received yet, if there is one."""
+        """Return this rank's latest report of its weights for the scheduler, or () if that report was already returned."""
         reports = () if self._is_reported else (self.report,)
         self._is_reported = True
         return reports
@@ -142,7 +143,8 @@ class WeightWatcher:
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:
-            # The start-up checkpoint no longer describes the weights, so the fingerprint falls back to the hash of config.json.
+            # The weights are now identified by tensor checksums or an operator's version, and not by checkpoint files. The KV
+            # fingerprint therefore includes only the hash of config.json, instead of the hash of those files.
             self.revision = self.checkpoints.config.revision
 
     def _identify(self) -> WeightIdentity:
@@ -158,7 +160,10 @@ class WeightWatcher:
         return self._history.identity
 
     def _ensure_baseline(self) -> None:
-        """Checksum the model's parameters to detect later writes, unless an earlier checksum is still waiting to be compared."""
+        """Checksum the model's parameters, so that a later comparison can detect code that writes to them directly.
+
+        An existing checksum is kept, because replacing it would hide any writes since it was taken.
+        """
         self._baseline = self._baseline or self._checksum_parameters()
 
     def _checksum_parameters(self) -> str | None:
@@ -221,8 +226,8 @@ class WeightWatcher:
 
     def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
         wake_up(tags)
-        # Any wake-up may follow a change of weights, because trainers write parameters between waking the weights and the KV
-        # cache.
+        # Check the weights again after every wake_up call, even one that wakes only the KV cache. RL trainers wake the weights
+        # first, write new parameters, and then wake the KV cache.
         self._may_have_changed = True
         if tags is None or "weights" in tags:
             self._is_asleep = False
@@ -266,12 +271,13 @@ class WeightWatcher:
 
     def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not self._in_session:
-            # An update that began without start_weight_update is for the draft model. It is ignored, as it cannot affect the
-            # output.
+            # If finish_weight_update comes without a preceding start_weight_update, the update was to the speculative draft
+            # model. The weights keep their identity, because a draft model cannot change the output.
             finish(*args, **kwargs)
             return
-        # Preserve the parameters' last checksum across this call. It is still set only if the update passed no tensor through
-        # load_weights, and then reveals whether the update wrote to the parameters directly.
+        # Finishing the update would clear the parameters' checksum from before the update, so save and restore it. It still
+        # exists only if the update never called load_weights, and is then needed to detect whether the update wrote to the
+        # parameters directly.
         baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)

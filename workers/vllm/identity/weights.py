@@ -41,7 +41,9 @@ class WeightIdentity:
 
     @property
     def salt(self) -> str | None:
-        """The text that enters block keys and hand-off digests, or None if the weights are unknown.
+        """The text that is hashed into store keys and hand-off digests to keep the KV of different weights apart.
+
+        It is None if the weights are unknown.
 
         It is empty for weights from checkpoint files, because the engine's fingerprint already includes the hash of those files.
         """
@@ -97,7 +99,7 @@ class WeightHistory:
         """Set the identity and forget earlier updates."""
         self.identity = identity
         self._base = identity  # The identity of the weights before the latest partial update.
-        self._overlaid: set[str] = set()  # The latest partial update has written these tensors.
+        self._overlaid: set[str] = set()  # The names of the tensors that the latest partial weight update has written.
 
     def apply(self, update: Update) -> None:
         """Update the weight identity after a finished weight update. The order and chunking of its tensors do not matter.
@@ -124,9 +126,10 @@ class WeightHistory:
         missing = self._tensor_names - update.checksums.keys()
         if self._tensor_names and not missing:
             return True
-        # An update can be complete without some checkpoint tensors, because the model ignores some, such as draft layers. It must
-        # then load every parameter. It must also have all tensors of each layer that it touches, because vLLM reports a fused
-        # parameter as loaded after any one of its shards.
+        # An update can replace all weights even if it lacks some of the checkpoint's tensors, because the model ignores some,
+        # such as draft layers. It counts as complete if vLLM reports every parameter as loaded, and no layer that it touches
+        # lacks a tensor. The second test is needed because vLLM reports a fused parameter, such as qkv_proj, as loaded after any
+        # one of its parts.
         has_gaps = _layers(name for name in missing if not name.endswith("inv_freq")) & _layers(update.checksums)
         return self._parameter_names <= update.parameters and not has_gaps
 

@@ -151,16 +151,16 @@ def _as_mismatch() -> Iterator[None]:
 
 
 class PackedCredits:
-    """Splits a ``load`` that reshards KV into batches of at most ``max_slots`` staging slots, called credits.
+    """Splits a ``load`` that reshards KV into batches, called credits, that each fill at most ``max_slots`` staging slots.
 
     ``request`` is the template for the requests to the prefill ranks. Raises LayoutMismatchError if the KV cannot be resharded.
 
     If the prefill is still running, the load proceeds in rounds. Each early round requests the full-attention blocks that were
     computed since the round before, and the final round requests the rest.
 
-    A prefill rank counts each request as ``1 / num_segments`` of the hand-off, and ends the hand-off when these fractions add up
-    to 1. The number of rounds is not known in advance, so the requests of early round ``n`` add up to ``1 / (n (n + 1))``. That
-    leaves exactly ``1 / n`` if round ``n`` is the final one.
+    Each request has a field ``num_segments``. A prefill rank counts the request as ``1 / num_segments`` of the hand-off, and ends
+    the hand-off when these fractions add up to 1. The number of rounds is not known in advance, so the requests of early round
+    ``n`` add up to ``1 / (n (n + 1))``. That leaves exactly ``1 / n`` if round ``n`` is the final one.
 
     Attributes:
         sources: The address of each prefill rank that sends any KV, with a template for the requests to it.
@@ -175,16 +175,18 @@ class PackedCredits:
         starts = accumulate(load.num_missing, initial=len(load.blocks) - sum(load.num_missing))
         spans = zip(starts, load.num_missing, load.ends, strict=False)
         self._left = [BlockTable(load.blocks[start : start + count], end) for start, count, end in spans]
-        # This counts the rounds of requests that each source rank got while it was still prefilling.
+        # While the prefill runs, the decode rank fetches the newly computed KV in rounds. This counts those rounds for each
+        # prefill rank.
         self._num_rounds = Counter[int]()
-        self._num_requests = Counter[int]()  # This counts the requests that each source rank got while it was still prefilling.
+        # The number of requests for KV that each prefill rank was sent before its prefill ended.
+        self._num_requests = Counter[int]()
         self._early: deque[Credit] = deque()
         whole = self._plan_round(self._left)
-        # The planned batches of the load's final round of requests. None means that they must be planned again, because an
-        # earlier round has taken some of their blocks.
+        # The batches that fetch all KV that is still missing when the prefill ends. It is reset to None, to be planned again,
+        # whenever some of that KV is requested early, while the prefill still runs.
         self._last: deque[Credit] | None = deque(whole)
-        # Limit the rounds of requests during a prefill. A request's ``num_segments`` grows with the square of its round's number,
-        # and the protocol allows at most MAX_BLOCKS.
+        # Limit how many times KV is fetched while the prefill still runs. The n-th such fetch multiplies the field
+        # ``num_segments`` of its requests by n (n + 1), and the protocol caps that field at MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -246,8 +248,8 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            # Number the load's final requests so that they reach ``num_segments - 1``, because the prefill rank's sidecar expects
-            # more requests until it has seen that number.
+            # The prefill rank's sidecar expects more requests for a hand-off until it has seen the one with the number
+            # ``num_segments - 1``. Skip numbers if necessary, so that the load's last request gets that number.
             if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)

@@ -105,7 +105,7 @@ class Model:
 
 
 class BlockTable(NamedTuple):
-    """The ``blocks`` that end at position ``end`` of a group's block table."""
+    """A slice of a request's block table in one KV cache group: the IDs ``blocks``, which end just before index ``end``."""
 
     blocks: Sequence[int]
     end: int

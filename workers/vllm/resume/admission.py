@@ -17,13 +17,17 @@ class MoveAdmission:
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
         self._room = Room()
-        # Maps the ID of each request that has moved here to an ID that all samples of its response share.
+        # Maps the ID of each request that migrates here from another instance to the ID of its response. With ``n`` above 1, the
+        # samples of one response are separate requests, and are admitted or refused together.
         self._streams: dict[str, str] = {}
         # Refused requests stay in vLLM's queue until the next step ends, and must not count as occupying room meanwhile.
         self._refused: set[str] = set()
 
     def admit(self, request: Request) -> bool:
-        """Return False for a new request that moves here and does not fit."""
+        """Return whether to accept a new request. Only one that migrates here from another instance can be refused.
+
+        It is refused if the KV cache or the batch has no room for it.
+        """
         order = read_order(request.sampling_params and request.sampling_params.extra_args)
         if order is None or not order.is_move:
             return True

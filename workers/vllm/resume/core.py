@@ -24,11 +24,11 @@ from kvferry.workers.vllm.resume.scheduler import OutputRestorer
 
 
 class ResumedRequests:
-    """Handles resumed and moving requests in vLLM's scheduler.
+    """Handles, in vLLM's scheduler, the requests that fail over or migrate from one instance to another.
 
     Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
 
-    The connector API cannot end a request, nor add to any output but its last. So this wraps the scheduler's
+    The connector API cannot end a request, and can attach data only to a request's final output. So this wraps the scheduler's
     ``update_from_output``, which turns a step's tokens into outputs.
     """
 
@@ -83,7 +83,7 @@ class ResumedRequests:
         return False
 
     def plan_step(self, step: Step) -> int:
-        """Record a newly scheduled step, and return its sequence number."""
+        """Number a newly scheduled step and return that number, by which ranks report when their weights have changed."""
         if self._is_enabled:
             self._models.plan_step(step)
         return self._models.last_planned_step

@@ -65,7 +65,11 @@ class Prompt:
     replayed: dict[int, Any] = field(default_factory=dict)
 
     def advance(self, sample: Sample, num_recorded: int) -> None:
-        """Update which weights and adapter are recorded for a sample, up to its first ``num_recorded`` output tokens."""
+        """Note that ``num_recorded`` output tokens of ``sample`` are now recorded for failover.
+
+        This also updates ``computation`` to the weights and LoRA adapter that the scheduler has reported for the last of those
+        tokens.
+        """
         sample.num_recorded = num_recorded
         while sample.reports and sample.reports[0][0] < num_recorded and self.resolved is not None:
             _, report = sample.reports.popleft()

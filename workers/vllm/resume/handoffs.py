@@ -1,8 +1,8 @@
-"""Schedules the hand-offs of running requests that a router moves from this engine to another instance.
+"""Schedules the KV hand-offs of running requests that a router migrates from this engine to another instance.
 
 To get such a request's KV, the router sends a prefill request with the same tokens, which hits the prefix cache and takes one
 step. The router waits only seconds before it has the target recompute everything, so this prefill goes to the head of the queue.
-If the batch is full, the moving request is preempted to make room, and continues from the prefix cache a few steps later.
+If the batch is full, the migrating request is preempted to make room, and continues from the prefix cache a few steps later.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from kvferry.workers.vllm.compat.requests import may_reuse_kv
 from kvferry.workers.vllm.compat.scheduling import Queues, is_queued, is_running
 from kvferry.workers.vllm.compat.types import Request
 
-# How often a request that is moving to another instance may be preempted to make room for the prefill that hands off its KV. Once
-# may not be enough, because that prefill cannot run while its store lookup is pending.
+# When a request migrates to another instance, an extra prefill request hands its KV off. The migrating request may be preempted
+# at most this many times to free a batch slot for that prefill. Once may not be enough, because the prefill cannot take the slot
+# while its store lookup is pending.
 _MAX_PREEMPTIONS = 3
 
 
@@ -26,10 +27,10 @@ class _Move:
 
 
 class MoveHandoffs:
-    """Gives priority to the prefill requests that hand off the KV of running requests which move to another instance.
+    """Gives priority to the prefill requests that hand off the KV of running requests which migrate to another instance.
 
-    ``may_preempt`` allows preempting a moving request to make room in the batch. Set it only if the prefix cache keeps all of a
-    preempted request's full blocks.
+    ``may_preempt`` allows preempting the migrating request to free a batch slot for its prefill request. Set it only if the
+    prefix cache keeps all of a preempted request's full blocks, because the prefill request takes the KV from there.
     """
 
     def __init__(self, queues: Queues, *, may_preempt: bool) -> None:
@@ -53,16 +54,22 @@ class MoveHandoffs:
         self._moves.pop(req_id, None)
 
     def make_room(self) -> None:
-        """Put the prefills that hand off moving requests at the head of vLLM's queue. Call this between two steps."""
+        """Put the prefill requests that hand off the KV of migrating requests at the head of vLLM's waiting queue.
+
+        If the batch is full, this may preempt one of the requests that are migrating to another instance. Call it between two
+        steps.
+        """
         if not self._moves:
             return
         queued = [move for move in self._moves.values() if is_queued(move.prefill)]
         if not queued:
             return
         self._queues.remove([move.prefill for move in queued])
-        # If one move's prefill is already running, the next one gets its place in the batch, so no preemption is needed.
+        # Each migration to another instance needs a batch slot for a short prefill request that hands off the KV. If one of those
+        # is running, the next can take over its slot, so nothing needs to be preempted.
         has_place = any(is_running(move.prefill) for move in self._moves.values())
-        # Nothing is preempted while a request with loaded KV waits, because that request would take the freed place and keep it.
+        # Do not preempt while a request with loaded external KV is waiting. vLLM would give the freed batch slot to that request,
+        # instead of to the prefill request that hands off a migrating request's KV.
         if self._may_preempt and not has_place and self._queues.is_batch_full and not self._queues.has_loaded_requests:
             self._preempt_one(queued)
         for move in reversed(queued):
@@ -70,8 +77,8 @@ class MoveHandoffs:
 
     def _preempt_one(self, moves: list[_Move]) -> None:
         for move in moves:
-            # A changed cache salt means that a weight update has hidden the request's KV from the prefix cache. Such a request is
-            # not preempted, because its prefill could not hand that KV off.
+            # Preempting a migrating request helps only if the prefill request that hands off its KV can find that KV in the
+            # prefix cache. It cannot if their cache salts differ, which happens when a weight update has made the KV stale.
             is_stale = move.moving.cache_salt != move.prefill.cache_salt
             is_cached = may_reuse_kv(move.moving) and not is_stale
             if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:

@@ -36,16 +36,19 @@ class _Sequence:
 
 
 class ModelCheck:
-    """Tracks the model behind each resumable request. Only a request's first token and a change of the model cost any work.
+    """Tracks which weights and LoRA adapter compute each request that may later resume on another instance.
+
+    It reports them with a request's first token and after they change, and does no work for other tokens.
 
     Attributes:
-        last_planned_step: The number of the latest step. They count from 1.
+        last_planned_step: The sequence number of the latest scheduled engine step, counting from 1.
     """
 
     def __init__(self) -> None:
         self.last_planned_step = 0
         self._timeline = ModelTimeline()
-        self._steps: deque[tuple[Step, int]] = deque()  # These are the steps in flight, with their sequence numbers.
+        # The scheduled engine steps whose output has not been processed yet, each with its sequence number.
+        self._steps: deque[tuple[Step, int]] = deque()
         self._sequences: dict[str, _Sequence] = {}
         self._unproven: set[str] = set()
         self._unreported: set[str] = set()
@@ -109,15 +112,19 @@ class ModelCheck:
         return dict(self._refusals), {req_id: self._describe(self._sequences[req_id]) for req_id in scheduled}
 
     def add_reports(self, outputs: Iterable[Any], reports: dict[str, ModelReport]) -> None:
-        """Add each request's report of its weights and adapter to its ``EngineCoreOutput``, if that has a new token."""
+        """Tell the API server which weights and LoRA adapter have produced each request's new tokens.
+
+        The request's entry in ``reports`` goes into the ``kv_transfer_params`` of its ``EngineCoreOutput``, if that has a new
+        token.
+        """
         for output in outputs:
             req_id = output.request_id
             if req_id not in reports or not output.new_token_ids:
                 continue
             output.kv_transfer_params = (output.kv_transfer_params or {}) | encode(reports[req_id])
             self._unreported.discard(req_id)
-            # Stop checking all samples of this response. Once one has a new token here, the previous instance ends the whole
-            # response, so refusing another sample would lose it.
+            # Once one sample of a resumed response has a new token here, the previous instance ends all its samples. From then
+            # on, none of them may be refused for having other weights, because it would have no instance left to run on.
             if req_id in self._unproven:
                 order = self._sequences[req_id].order
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}

@@ -22,7 +22,11 @@ Only kvferry's API server plug-in sets it, and it removes a client's value.
 
 
 def can_continue(engine: VllmConfig, tokens: object, num_prompt_tokens: int, max_tokens: float) -> bool:
-    """Return whether ``tokens`` are valid output after which the request may generate more."""
+    """Return whether a request can resume here from ``tokens``, its output on a previous instance.
+
+    They must be a list of IDs within the vocabulary, and leave room for another token under ``max_tokens`` and the context
+    length.
+    """
     model = engine.model_config
     if not isinstance(tokens, list) or len(tokens) >= min(max_tokens, model.max_model_len - num_prompt_tokens):
         return False
@@ -40,12 +44,13 @@ class OutputRestorer:
         self._engine = engine
         self._hands_off = hands_off
         self._grammars = getattr(find_on_stack("Scheduler"), "structured_output_manager", None)
-        self._unparsed: set[str] = set()  # The grammars of these requests have yet to accept their earlier output.
+        # The resumed requests with structured output whose grammar has not yet been advanced over their restored output tokens.
+        self._unparsed: set[str] = set()
 
     def add_request(self, request: Request) -> int:
-        """Restore a new request's earlier output.
+        """Give a new request the output tokens that it has generated on a previous instance, if it has any.
 
-        For a prefill, append it to the prompt and return the number of tokens added.
+        For a prefill request, they are appended to the prompt, and their number is returned. Otherwise the result is 0.
         """
         params = request.kv_transfer_params
         if not params or not (tokens := params.pop(PARAM, None)) or not can_restore_outputs(self._engine):
@@ -58,8 +63,8 @@ class OutputRestorer:
             if request.use_structured_output:
                 self._unparsed.add(request.request_id)
         elif self._hands_off and can_extend_prompt(self._engine, request):
-            # The prompt is extended only for kvferry's hand-offs, because another connector's decode side expects the original
-            # prompt.
+            # Append the resumed request's earlier output to the prompt, so that the prefill computes its KV too. Do so only if
+            # kvferry performs the hand-off, because another connector's decode side expects the KV of the original prompt.
             extend_prompt(request, tokens)
             return len(tokens)
         return 0

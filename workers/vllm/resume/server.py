@@ -43,7 +43,8 @@ class ServerAdapter:
     def __init__(self, state: Any) -> None:
         self._state = state
         self._generations = WeakKeyDictionary[Stream, Generation]()
-        self._samples = WeakValueDictionary[str, Sample]()  # Each sample is keyed by the engine's request ID.
+        # The state of each sequence whose output is recorded for failover, keyed by its request ID in the engine core.
+        self._samples = WeakValueDictionary[str, Sample]()
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
         if (client := getattr(self._state, "engine_client", None)) is None:
@@ -95,7 +96,7 @@ class ServerAdapter:
         if prompt.resolved is None:
             return None
         states = [sample.state for sample in prompt.samples.values()]
-        # The output so far cannot be captured while some of the request's ``n`` samples are still being submitted.
+        # Return no snapshot of the output until vLLM has submitted all ``n`` samples of the request, as it would lack some.
         if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):
             return None
         outputs = tuple(map(_read_output, states))
@@ -103,7 +104,8 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # Process finished samples first, so that the snapshot names the weights of a running sample, which are the most recent.
+        # The snapshot names one set of model weights for all ``n`` samples, and later samples in this loop override earlier ones.
+        # Running samples therefore go last, because their weights are the most recent.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
@@ -115,7 +117,10 @@ class ServerAdapter:
         return Record(0, states[0].prompt_len, num_tokens, outputs, (), has_finished)
 
     async def make_offer(self, stream: Stream) -> None:
-        """Do nothing. On vLLM, a moving request's KV is in the prefix cache, from which a prefill request hands it off."""
+        """Do nothing, because vLLM needs no preparation to send a running request's KV to the instance that takes it over.
+
+        The router instead sends this engine a prefill request with the same tokens, which hands the KV off from the prefix cache.
+        """
 
     def note_event(self, stream: Stream, event: bytes) -> None:
         """When a resumed Responses API stream ends, give vLLM's stored copy of the response the IDs that the client has seen.
@@ -160,7 +165,10 @@ class ServerAdapter:
         return follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
-        """Send one sequence to the engine with its earlier output, unless it has finished or is refused."""
+        """Submit one of a request's ``n`` sequences to the engine core, with any output from its previous instance.
+
+        The engine does not run a sequence that had already finished there, or whose prompt or settings differ here.
+        """
         stream = CURRENT.get()
         state = self._processor.request_states.get(request.request_id)
         # Drop any earlier output tokens that a client has put into kv_transfer_params. Only this plug-in may set them.
@@ -192,7 +200,10 @@ class ServerAdapter:
             call.resolved = self._check.describe(request, call.parsers)
 
     def _find_difference(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> str | None:
-        """Give a sequence its earlier sampling settings, and return why this API server cannot continue it, or None."""
+        """Return why this API server cannot resume a sequence from another instance, such as a different prompt, or None.
+
+        Before comparing, this gives the sequence the sampling settings that the other instance used.
+        """
         is_prefill = stream.action is Action.PREFILL
         if earlier := stream.get_earlier_computation(call.index):
             # Apply the previous instance's sampling settings a second time, because vLLM has since added its own stop tokens.
@@ -208,7 +219,10 @@ class ServerAdapter:
         return None if fits else Difference.CONTEXT_LENGTH
 
     def _restore(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> bool:
-        """Give a sequence its earlier output, and return whether the engine must run it."""
+        """Pass a resumed sequence's output from its previous instance to the detokenizer and into the engine's request.
+
+        Returns False if that output is already complete, so that the engine need not run the sequence.
+        """
         has_prompt_logprobs = False
         if stream.action is Action.RESUME:
             has_prompt_logprobs = state.logprobs_processor.prompt_logprobs is not None
@@ -239,14 +253,14 @@ class ServerAdapter:
         return original(outputs, *args, **kwargs)
 
     def _replay(self, stream: Stream, call: Prompt, state: Any) -> bool:
-        """Detokenize a sequence's earlier output, and return whether the sequence goes on."""
+        """Feed a sequence's output from its previous instance to vLLM's detokenizer. Return True if it is unfinished."""
         result = None
         for position, output in _list_earlier(stream, call, state):
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
-        # Close the output stream only if the whole request has finished. Without streaming, a sample gives no result while other
-        # samples are unfinished.
+        # This sample had already finished on the previous instance, but close the output stream only if all ``n`` samples have.
+        # For a non-streaming request with several samples, a missing result means that others are still unfinished.
         if result.finished if result else state.parent_req is None:
             compat.end_results(state)
         return False
@@ -283,9 +297,9 @@ def _read_output(state: Any) -> Output:
 
 
 def _select_sample(index: int, params: dict[str, Any]) -> None:
-    """Replace the ``kv_transfer_params`` of a request that moves here with those for its sample ``index``.
+    """Reduce the ``kv_transfer_params`` of a request that migrates here from another instance to those of sample ``index``.
 
-    With ``n`` above 1, each sample can have its own hand-off. A sample without one keeps the request's parameters.
+    With ``n`` above 1, each sample can have its own KV hand-off. A sample without one keeps the request's parameters.
     """
     if (own := params.pop(OTHER_SAMPLES).get(str(index))) is not None:
         params.clear()

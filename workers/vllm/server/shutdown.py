@@ -24,8 +24,8 @@ def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> async
     gate = guard_api_server(num_servers)
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        # Stop deferring SIGTERM in the instance's processes. After a SIGINT they still defer it, and vLLM is about to stop its
-        # engine with that signal.
+        # vLLM is about to stop its engine processes with SIGTERM, so they must stop deferring that signal. They would still be
+        # deferring it if this shutdown was started by SIGINT.
         gate.open()
         original(*args, **kwargs)
         if not ends_requests_at_shutdown(client):

@@ -55,8 +55,8 @@ def start_sidecar(
         settings = replace(settings, socket_dir=Path(f"{locate_scratch(token)}{suffix}"))
     has_own_sidecar = settings.has_daemon_per_engine
     is_owner = settings.has_daemon_per_rank or topology.get_local_rank(has_own_sidecar=has_own_sidecar) == 0
-    # Find out whether this is its API server's first engine. With hybrid load balancing each host has its own API server, so the
-    # index on the host decides.
+    # Only one sidecar announces an API server to routers: that of rank 0 of the server's first data-parallel engine. With hybrid
+    # load balancing each host has its own API server, so that is the first engine on this host.
     is_first_engine = not (topology.local_dp_index if parallel.data_parallel_hybrid_lb else topology.dp_rank)
     name = "" if is_first_engine and topology.rank == 0 else f"r{topology.server_rank}"
     facts = EngineFacts(host, role, find_api_server(sys.argv, topology.dp_index), name)

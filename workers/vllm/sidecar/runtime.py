@@ -62,7 +62,8 @@ class SidecarConnection(Session):
         self._lost = lost
         self._lock = threading.Lock()
         self._live: tuple[Attachment, Link] | None = None
-        # The sidecar session last given to the engine thread, which may still be moving the KV cache to its shared memory.
+        # The sidecar session that the engine thread has selected last. Its shared memory must stay mapped even if the session
+        # ends, because that thread may still be copying the KV cache into it.
         self._offered: tuple[Attachment, Link] | None = None
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
@@ -84,7 +85,11 @@ class SidecarConnection(Session):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the sidecar session has ended or changed, so that the KV cache must move before the next step."""
+        """Whether the sidecar has disconnected, connected or restarted since the rank last chose the memory for its KV cache.
+
+        If so, the rank must relocate the cache (or, on a GPU, its staging pool) before the next step: into the current sidecar's
+        shared memory, or into private memory if there is no sidecar.
+        """
         with self._lock:
             return (self._live[0] if self._live else None) is not self.attachment
 
@@ -112,7 +117,8 @@ class SidecarConnection(Session):
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the lost sidecar session. The engine then moves its KV cache to private memory and prefills prompts itself."""
-        # The error parameter is named `_` although it is used, because earlier kvferry releases published this signature.
+        # `_` is the error that ended the sidecar session, if any. It keeps that name for backward compatibility, because this
+        # signature was public in earlier kvferry releases.
         if _ is not None:
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:

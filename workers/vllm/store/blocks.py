@@ -22,9 +22,10 @@ class Noted(NamedTuple):
 
 
 class _NotedBlocks(Sequence[Noted]):
-    """The blocks that wait to be stored, and their hashes.
+    """The KV blocks that wait to be written to the store, with the prefix cache hash that each had when it was queued.
 
-    Two lists avoid creating an object for each block, because the store usually has all but the last few blocks of a long prompt.
+    They are kept as two parallel lists, and a :class:`Noted` pair is created only on access. That saves time for long prompts, of
+    which the store usually lacks only the last few blocks.
     """
 
     def __init__(self, blocks: list[KVCacheBlock], hashes: list[object]) -> None:
@@ -46,11 +47,11 @@ def _list_held(noted: Iterable[Noted]) -> list[KVCacheBlock]:
 
 
 class EngineBlocks:
-    """The connector's references on the blocks of vLLM's ``pool``.
+    """Takes references on the blocks of vLLM's ``pool``, so that they are not reused while being written to the KV store.
 
-    A block that waits for room in the store gets a reference only if it has no prefix cache hash, so that storing takes little
-    memory from running requests. The others need none, because a freed block's content is intact as long as its hash is
-    unchanged.
+    While a block only waits for the store to allocate room, it normally gets no reference, so that running requests can have its
+    memory. Its prefix cache hash is recorded instead: if that is unchanged when the write starts, so is its content. A waiting
+    block without a hash does get a reference.
     """
 
     def __init__(self, pool: BlockPool) -> None:

@@ -49,8 +49,9 @@ class Chains:
         self.unit_tokens = lcm(*(group.block_tokens for group in members if not group.is_ring))
         full = [number for number in self.stored if not (members[number].window or members[number].chunk)]
         self.has_full_attention = bool(full)
-        # The directory finds the peers that store a prompt by an unbroken prefix of its blocks. A model without full attention
-        # therefore stores all blocks of one sliding-window group.
+        # Normally only full-attention groups have all their blocks stored. If the model has none, one sliding-window group is
+        # stored in full instead, because the cluster's directory can locate a prompt on a peer only by an unbroken run of blocks
+        # from its start.
         chained = full or [number for number in self.stored if not members[number].is_state][:1]
         self.tailed = tuple(number for number in self.stored if number not in chained)
         self.lookahead = groups.lookahead if chained else 0
@@ -153,8 +154,8 @@ class Chains:
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            # Mark the keys of sliding windows and recurrent states, to tell them from prefix blocks. A model with only recurrent
-            # states leaves them unmarked, because the store would otherwise list no prefixes for operators.
+            # Tag the keys of sliding-window and recurrent-state blocks, so that the store does not list them as prompt prefixes.
+            # For a model with only recurrent states, no key is tagged, or operators would see an empty list of stored prefixes.
             keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
 

@@ -95,7 +95,7 @@ class RankBlockTracker:
 
     @property
     def keys(self) -> tuple[BlockKey, ...]:
-        """The keys of all tracked blocks."""
+        """The store keys of the blocks that KV events have reported as stored, and not yet as evicted."""
         return tuple(self._names)
 
     def take(self) -> tuple[Change, ...]:

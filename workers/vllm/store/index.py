@@ -48,17 +48,19 @@ _FOLLOW_AGAIN_SECONDS = 1.0
 _FLUSH_POLL_SECONDS = 0.0002
 # A lookup sends at most this many token IDs, to stay within the size limit of a message.
 _MAX_SHARD_TOKENS = 1 << 19
-# The number of block boundaries, at the end of a stored prefix, for which peers are asked for a sliding window or recurrent
-# state. They must be asked, because the cluster's directory lists only prefixes.
+# A hit also needs the sliding window or recurrent state at its end. A lookup asks peer hosts for one at this many of the stored
+# prefix's last block boundaries. It has to try them, because the cluster's directory does not list windows or states.
 _NUM_REMOTE_TAILS = 2
-# The maximum number of positions at which a lookup tries to lease a local sliding window or recurrent state. One may not be
-# enough, because the preceding probe checks only one block of a window, and its others may be missing.
+# A lookup tries to lease a sliding window or recurrent state from this host's store at up to this many prompt positions. An
+# attempt can fail, because positions are chosen by checking for just one block of each window, and its other blocks may be
+# missing.
 _MAX_LOCAL_TAILS = 4
-# A lookup first searches this many block boundaries at the end of the stored prefix for a sliding window or recurrent state,
-# because that is where a conversation's previous turn has stored one.
+# To find a stored sliding window or recurrent state, a lookup checks this many of the stored prefix's last block boundaries
+# before all earlier ones. It usually succeeds there, because a conversation's previous turn has stored one at its end.
 _NUM_NEAR_BOUNDARIES = 16
-# The IDs of a prompt's fallback lookups, for full-attention blocks and for windows or states. They use the keys of earlier
-# kvferry releases, which omit the later tokens on which a draft model's KV depends.
+# With a draft model, earlier kvferry releases stored blocks under other keys, which omit the following tokens on which draft KV
+# depends. A lookup also tries those keys. These IDs name the two sets of blocks that it leases that way: the full-attention
+# blocks, and the sliding window or recurrent state.
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -148,9 +150,9 @@ class Indexes:
                 index.start(order).add_done_callback(self._count_done)
 
     async def _flush(self, seconds: float) -> None:
-        """Wake :meth:`wait_until_sent` once the sockets have drained.
+        """Wait up to ``seconds`` until all buffered store RPCs are written to their sockets, and then wake the waiting thread.
 
-        This task starts after those of the submitted operations, so their calls are already buffered.
+        The event loop starts this task after the tasks of the submitted store operations, so their RPCs are already buffered.
         """
         deadline = self._loop.time() + seconds
         while any(index.is_sending for index in self._indexes.values()) and self._loop.time() < deadline:  # noqa: ASYNC110
@@ -309,8 +311,9 @@ class _Index:
         """Extend a store hit with blocks that earlier kvferry releases stored under the prefix hashes ``units``.
 
         Those hashes omit the tokens after a block, on which a draft model's KV depends. The last matching blocks may thus have
-        wrong draft KV, and are normally left out. They are used if no earlier position has a stored sliding window or recurrent
-        state, because the whole prefix would otherwise be lost, and wrong draft KV cannot change the output.
+        wrong draft KV, and are normally left out. The exception is a model that needs a stored sliding window or recurrent state
+        at the end of the hit, if the shortened hit has none. Using the last blocks is then better than losing the prefix, because
+        wrong draft KV cannot change the output.
         """
         chains = self._chains
         # Start the lookup at a multiple of RUN_BLOCKS. Object storage keeps that many blocks per object, and finds an object only
@@ -369,7 +372,8 @@ class _Index:
         chains = self._chains
         find = prompt.find
         for boundary in sorted(boundaries, reverse=True):
-            # There is nothing to lease where an attention chunk has just ended, because the next chunk needs no earlier blocks.
+            # With chunked local attention, a hit that ends exactly at a chunk's end needs no window blocks, because the next
+            # token attends to nothing before it. Such a hit succeeds without a lease.
             if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):
                 return boundary, ()
             owner = self._add_part(prompt, part, keys).owner
@@ -396,7 +400,8 @@ class _Index:
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
-        # Mark the fallback lookup under earlier releases' keys as a probe, so that hit statistics count the prompt only once.
+        # This is the prompt's second lookup, under the block keys of earlier kvferry releases. PROBE_PREFIX makes the sidecar
+        # leave it out of its hit statistics, which would otherwise count the prompt twice.
         if number in (_EARLIER_CHAIN, _EARLIER_TAIL):
             name = RequestId(PROBE_PREFIX + name)
         part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)
@@ -467,8 +472,9 @@ class _Index:
         try:
             while True:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
-                    # An empty batch marks the start of the stream. Evictions before it may have been missed, so all known blocks
-                    # then count as evicted, except those that a request is using.
+                    # The sidecar streams batches of evicted keys, and sends an empty batch first whenever the stream is opened.
+                    # Earlier evictions may have been missed, so an empty batch is taken to evict all tracked blocks that no
+                    # request is using.
                     async for keys in evictions:
                         report_on(OptionalFeature.STORE_EVENTS)
                         evicted = keys or self._tracker.keys

@@ -97,7 +97,8 @@ class Find:
         names: vLLM's hashes of the blocks, if they are to appear in KV events.
         skip_restore: Whether to fetch nothing from slower tiers, because the engine has all the blocks and only writes them.
         skip_peer_fetch: Whether to fetch nothing from peers, because the router chose to recompute what this host lacks.
-        generation: Counts the resets of the published KV events, so that events from a lookup before a reset can be ignored.
+        generation: How often the scheduler has reset its record of the stored blocks that it has published in KV events. The
+            lookup's events carry this number, and are dropped if another reset has happened since.
         number: A sequence number, by which late responses to earlier lookups of the same request are recognized.
     """
 
@@ -194,8 +195,9 @@ class StorePlan:
     """The ranks' store operations for one step.
 
     Attributes:
-        writes: Copies that start when the step has been computed.
-        orders: Calls to the pools that the scheduler cannot reach. ``relays`` names the rank that calls each.
+        writes: Copies from the KV cache to the store, which start when the step has been computed.
+        orders: Lookups and other calls that ranks make on the scheduler's behalf, to store pools that it cannot reach, such as
+            those on other hosts. ``relays`` maps each of those ranks to the pool that it calls.
     """
 
     reads: tuple[Copy, ...] = ()
@@ -213,8 +215,8 @@ class StoreReport:
 
     Attributes:
         copies: The ID of each store read or write that a rank has ended, and whether it succeeded.
-        changes: Stored and evicted blocks for KV events. Each has the count of event resets at its lookup, so that stale ones can
-            be dropped.
+        changes: Stored and evicted blocks for KV events. Each is paired with a generation number, so that the scheduler can drop
+            those from before it last reset its record of published blocks.
         adapters: The hash of each loaded LoRA adapter by ID, with None for an unknown hash. It is set only after a change.
     """
 

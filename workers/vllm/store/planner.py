@@ -47,7 +47,7 @@ class _Prompt:
 
     Attributes:
         answers: The pools' responses, by part and pool. A part is ready when all pools have answered.
-        waiting: The blocks to write when their part is ready.
+        waiting: For each part, the engine's KV blocks that will be written to the store once all pools have allocated room.
         hit: The length of the stored prefix in units of ``Chains.unit_tokens`` tokens, or None while the lookup is pending.
         num_written: The number of the chain's blocks that are stored or being written.
         copies: The reads and writes whose results have not been applied yet, oldest first.
@@ -110,7 +110,7 @@ class StorePlanner:
 
     @property
     def awaits_room(self) -> bool:
-        """Whether blocks wait for the pools to allocate room, and no copy is running or ready to start."""
+        """Whether the only store work left is writes that wait for the store pools to allocate room for their blocks."""
         return not (self._ready or self._running) and any(prompt.waiting for prompt in self._prompts.values())
 
     def look_up(self, find: Find, chain: Iterable[KVCacheBlock | None] | None = None) -> None:
@@ -203,7 +203,8 @@ class StorePlanner:
         blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
-            # Stop at a block that vLLM has freed because it left its sliding window.
+            # Stop writing at the first block that the request no longer has. That happens if a model without full attention
+            # stores a sliding-window group instead, whose old blocks vLLM frees.
             if (block := self._blocks.get(tables[group], position)) is None:
                 break
             blocks.append(block)
@@ -296,7 +297,8 @@ class StorePlanner:
         The read extends a prefix of ``num_cached`` tokens to ``boundary`` units of ``unit_tokens`` tokens.
         """
         chains = self._chains
-        # With full attention, all stored blocks beyond the engine's cached prefix are needed, so they are selected in bulk.
+        # Fast path for full attention: the read needs every block between the engine's cached prefix and the end of the store
+        # hit, so those are taken as one range instead of being checked one by one.
         first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
         first = num_cached // chains.unit_tokens * chains.blocks_per_unit
         middle = first_whole * chains.blocks_per_unit
@@ -334,13 +336,18 @@ class StorePlanner:
                 self._ready.append((prompt, answer.part))
             if answer.part == CHAIN:
                 hits = {each.hit for each in answers.values()}
-                # With sliding windows or recurrent states, there is no hit unless all pools report the same length, because each
-                # pool has leased the window or state only at the end of its own hit.
+                # The ranks' store pools may report hits of different lengths, and normally the shortest applies. With sliding
+                # windows or recurrent states, unequal lengths mean no hit at all, because each pool has leased the window or
+                # state only at the end of its own hit.
                 prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)
                 prompt.num_written = min(each.num_cached for each in answers.values())
 
     def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
-        """Plan the write of ``blocks`` into the prompt's store allocation number ``part``, starting at its block ``first``."""
+        """Plan a copy of the engine's KV ``blocks`` into store blocks that the pools have allocated for a prompt.
+
+        ``part`` selects the allocation: that for the full-attention blocks, or one for a sliding window or recurrent state.
+        ``first`` is the index of the first destination block in that allocation.
+        """
         if blocks:
             end = first + len(blocks)
             answers = prompt.answers[part].items()
@@ -370,15 +377,17 @@ class StorePlanner:
             self._blocks.forget(prompt.waiting.popitem()[1])
 
     def _settle(self, prompt: _Prompt) -> None:
-        """Make a prompt's finished store writes visible to lookups, in order.
+        """Tell the store pools to make the blocks that all ranks have written for a prompt visible to lookups, oldest first.
 
-        If its request has ended and no read or write is left, tell the pools to end its leases on their blocks.
+        If the prompt's request has ended and has no read or write left, also tell the pools to end the prompt's block leases.
         """
         chains = self._chains
         while prompt.copies and not prompt.copies[0].num_ranks:
             if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:
                 self._orders.append(seal)
-                if not chains.tailed:  # The hit grows with each write, so that a preempted request can read its own blocks back.
+                # Extend the request's recorded store hit over the blocks that it has just written, so that it can read them back
+                # instead of recomputing them if vLLM preempts it.
+                if not chains.tailed:
                     max_hit = chains.find_max_hit(len(prompt.find.inputs.token_ids))
                     prompt.hit = min(seal.end // chains.blocks_per_unit, max_hit)
         name = prompt.find.request

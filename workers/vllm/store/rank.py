@@ -108,15 +108,18 @@ class RankStore(Session):
         self._session: Attachment | None = None
         # The store pool's layout. It is replaced when the rank attaches, because the sidecar chooses the axis order.
         self._pool_layout: Layout = worker.layout
-        # The futures of all unfinished store copies, and of finished ones that have not been pruned yet.
+        # The futures of the running copies between the KV cache and the store. Finished ones are removed when the next copy
+        # starts.
         self._copies: list[Future[None]] = []
         self._pinned: Bytes | None = None
         self._pages: list[Bytes] = []
         self._layers: list[DevicePages] = []
-        self._engine: list[DevicePages] = []  # These views of the engine's KV cache correspond one to one to the pool's pages.
+        # Views of the engine's KV cache, in the same order as the views of the store pool in self._pages. A copy moves blocks
+        # between the views with the same index.
+        self._engine: list[DevicePages] = []
         self._ended = threading.Condition()  # This condition guards the copies' results and the count of running copies.
         self._num_running = 0
-        # Each finished copy is listed with whether it was a read, and whether it succeeded.
+        # The finished store reads and writes that the engine thread has yet to collect, as (copy, is a read, succeeded).
         self._results: list[tuple[Copy, bool, bool]] = []
         loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker))
 
@@ -271,7 +274,10 @@ class RankStore(Session):
         return replace(worker, pool_order=self.share.pool_order)
 
     def _start(self, copy: Copy, part: slice, after: DeviceEvent, *, to_engine: bool) -> Future[None] | None:
-        """Start copying some of a read's or write's blocks, or return None if the store no longer reserves their slots."""
+        """Start copying the slice ``part`` of ``copy``'s blocks between the KV cache and the store, and return the future.
+
+        Returns None if the rank is detached from the store, or ``copy`` has no blocks in the pool to which it is now attached.
+        """
         with self._copying:
             slots = copy.slots.get(self.access.pool) if self.access and self._engine else None
             if slots is None:

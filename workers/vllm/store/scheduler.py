@@ -32,14 +32,14 @@ __all__ = ["StoreScheduler"]
 # The scheduler waits this long per step for store lookups, which take 1 ms for a short prompt. A request whose lookup misses a
 # step must wait for that whole step.
 _WAIT_SECONDS = 0.005
-# From this prompt length on, the scheduler waits longer for a store lookup. Such a lookup takes longer, and postponing the
-# request would make vLLM search its own prefix cache again.
+# For prompts of at least this many tokens, the scheduler blocks longer for the result of a store lookup. Their lookups are
+# slower, and putting the request off to the next step is costly, because vLLM would repeat its own prefix cache search.
 _MIN_LONG_TOKENS = 8192
 _WAIT_SECONDS_PER_TOKEN = 1e-7
 _MAX_WAIT_SECONDS = 0.025
-# These values limit how long a request waits for its store lookup if vLLM has already cached a long prefix. A hit could save only
-# the remaining tokens, so the limit is the time that a large model needs to compute them. The break-even tokens are subtracted,
-# because computing that many takes as long as a lookup and a load.
+# If vLLM has cached a long prefix of a prompt, the request waits for its store lookup only as long as a hit could save time:
+# (uncached tokens - _BREAK_EVEN_TOKENS) * _COMPUTE_SECONDS_PER_TOKEN. The rate is that of a large model's prefill, and computing
+# _BREAK_EVEN_TOKENS tokens takes as long as a lookup and a load.
 _COMPUTE_SECONDS_PER_TOKEN = 2e-4
 _BREAK_EVEN_TOKENS = 256
 _STOP_SECONDS = 2.0
@@ -87,13 +87,14 @@ class StoreScheduler:
         self._loop: asyncio.AbstractEventLoop
         # The number of each request's tokens in vLLM's prefix cache when its store hit was reported. Its read starts there.
         self._offered: dict[RequestId, int] = {}
-        # When vLLM first tried to schedule each request with a long cached prefix. Such a request waits for its store lookup only
-        # for a limited time from then on.
+        # The time at which each request began to wait for its store lookup. It is kept only for requests with a long hit in
+        # vLLM's prefix cache, which stop waiting once computing the rest of the prompt would have been faster.
         self._waiting_since: dict[RequestId, float] = {}
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
         self._lookups = count(1)
         self._wait_seconds = self._max_wait_seconds = _WAIT_SECONDS if may_wait else 0.0
-        # The total seconds for which the current step may wait for store lookups. Long prompts raise it, up to a maximum.
+        # The total seconds for which the scheduler may block on store lookups while it schedules the current step. The lookup of
+        # a long prompt raises this limit, up to _MAX_WAIT_SECONDS.
         self._wait_limit = self._max_wait_seconds
 
     @property
@@ -120,8 +121,9 @@ class StoreScheduler:
             return
         self._accesses.update(accesses)
         attached = {rank: access for rank, access in self._accesses.items() if access is not None}
-        # Keep calling a detached rank's pool until another pool replaces it. A stalled sidecar may never notice that the rank
-        # left and returned, and would then keep the engine's blocks leased unless it is told to free them.
+        # Remember each rank's last store pool even after the rank detaches, so that the pool still gets the calls that free this
+        # engine's blocks. A sidecar normally frees them on a detach, but a stalled one may never notice that the rank left and
+        # returned.
         self._latest.update(attached)
         firsts = {access.pool: (rank, access) for rank, access in sorted(self._latest.items(), reverse=True)}
         sizes = Counter(access.pool for access in attached.values())
@@ -196,7 +198,7 @@ class StoreScheduler:
         return max(0, hit * self.chains.unit_tokens - num_cached)
 
     def was_asked(self, name: RequestId) -> bool:
-        """Return whether a request's load comes from the store."""
+        """Return whether the external tokens last reported to vLLM for request ``name`` are a hit in the KV store."""
         return name in self._offered
 
     def split_by_tier(self, name: RequestId, num_tokens: int) -> list[int]:
@@ -216,7 +218,8 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        # With streaming input, the prompt has grown since its store lookup, so only the part that was looked up is stored yet.
+        # Find how much of the sequence was already stored as its prompt. With vLLM's streaming input, the prompt grows after the
+        # request has arrived, so that is only the part that existed at its store lookup.
         is_streamed = getattr(request, "resumable", False)
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
@@ -273,9 +276,10 @@ class StoreScheduler:
         return (*retracted, *self._events.take())
 
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
-        """Return the lookup for a request's first ``num_tokens`` tokens, or None if they cannot be stored.
+        """Build the store lookup message for a request's first ``num_tokens`` tokens, or None if they cannot use the store.
 
-        ``skips`` says whether to skip fetching from peers. It is None for a finished response, which is only written.
+        If ``skips`` is True, the store fetches no blocks from peers. If it is None, the store fetches none from any slower tier,
+        which suits a lookup that only allocates room to write a finished response.
         """
         unit = self.chains.unit_tokens
         num_units = self.chains.count_units(num_tokens)
@@ -298,8 +302,9 @@ class StoreScheduler:
 
         A lookup can take seconds, because the pool restores the whole prefix from slower tiers, even the part that vLLM has.
         """
-        # Always wait if little is cached. Also wait if the model has no full attention, because its blocks would leave their
-        # sliding window before the lookup has allocated room to store them.
+        # Wait for the store lookup without a time limit if vLLM's own prefix cache hit is short. Do so too if the model has no
+        # full attention: if the request ran ahead, vLLM would free its sliding-window blocks before the lookup has allocated room
+        # to store them.
         if num_cached < _MIN_LONG_TOKENS or not self.chains.has_full_attention:
             return True
         now = time.monotonic()

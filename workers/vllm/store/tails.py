@@ -42,16 +42,18 @@ class Tails:
         self._chains = chains
         self._blocks = blocks
         self._planner = planner
-        # References on the blocks that are leaving each decoding request's sliding windows. If its response ends soon, they are
-        # needed to store the windows at its last block boundaries.
+        # For each decoding request, the blocks that the connector keeps allocated as they leave its sliding windows. When the
+        # response ends, the windows are stored as of its last block boundaries, and those earlier windows still include these
+        # blocks.
         self._edges: dict[RequestId, _Blocks] = {}
         self._responses: list[_Response] = []
 
     def request_states(self, name: RequestId, request: Request, num_computed: int) -> None:
-        """Have vLLM save the next recurrent state that is worth storing, after a prompt's first ``num_computed`` tokens.
+        """Ask vLLM to save a prefill's recurrent state at the next position where the KV store should keep it.
 
-        One such state is where the prompt diverges from a stored prefix. Another is at the last block boundary that all KV cache
-        groups share, which under decode context parallelism can differ from the one at which vLLM saves a state by itself.
+        The prefill has computed ``num_computed`` tokens so far. One such position is where the prompt diverges from a stored
+        prefix. The other is the prompt's last block boundary that all KV cache groups share. vLLM saves a state near the prompt's
+        end by itself, but with decode context parallelism that can be at another position.
         """
         unit = self._chains.unit_tokens
         if junction := self._planner.find_junction(name):
@@ -151,9 +153,9 @@ class Tails:
             self._planner.write_tail(name, complete, map(blocks.__getitem__, chains.list_tail(complete)))
 
     def _get_window_block(self, entry: Entry, tables: Tables) -> KVCacheBlock | None:
-        """Return a window block from a request's block table.
+        """Return the sliding-window block that ``entry`` names in a request's block ``tables``, or None if it is not there.
 
-        For a recurrent state the result is None, because the table does not say at which token a state was saved.
+        The result is always None for a recurrent state, because a block table does not say after which token a state was saved.
         """
         return None if self._chains.groups[entry.group].is_state else self._blocks.get(tables[entry.group], entry.position)
 

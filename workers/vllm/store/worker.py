@@ -75,7 +75,10 @@ class StoreWorker:
         return report + StoreReport(copies=copies, adapters=changed) if copies or changed is not None else report
 
     def _check_adapters(self, copies: Iterable[Copy]) -> Iterable[Copy]:
-        """Yield the store ``copies``, making those fail that were planned for other LoRA weights than this rank has."""
+        """Yield the store reads and writes in ``copies``, after checking the LoRA adapter hash with which each was planned.
+
+        If this rank's adapter has another hash, the copy is yielded without its store blocks, which makes it fail.
+        """
         for copy in copies:
             is_current = copy.adapter is None or (self._adapters and self._adapters.identify(copy.adapter) == copy.adapter_digest)
             yield copy if is_current else replace(copy, slots={})
