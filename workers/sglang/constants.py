@@ -6,7 +6,13 @@ BACKEND = "kvferry"
 EARLIER_OUTPUT = "kvferry_earlier_output"
 """The key in ``custom_params`` under which an API server passes a resumed stream's ``Output`` to the scheduler, as JSON."""
 OFFER = "kvferry_offer"
-"""The key in ``custom_params`` of the JSON ``Offer``, which says where to fetch a moving request's KV on its old instance."""
+"""The key in ``custom_params`` that tells a migrating request's new instance where to fetch its KV from the old one.
+
+Its value is an ``Offer`` as JSON.
+"""
 MOVE = "kvferry_move"
-"""This key in ``custom_params`` marks a request that still runs elsewhere, and may thus be refused for lack of room."""
+"""The key in ``custom_params`` that marks a request which is migrating here from another instance.
+
+The scheduler may refuse such a request for lack of room, because it is still running on the other instance.
+"""
 NAME_THE_WEIGHTS = "Pass the same new weight_version with each weight update, and --weight-version without safetensors files."

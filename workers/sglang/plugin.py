@@ -88,8 +88,8 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
 def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat.disaggregation import envs
 
-    # Turn failover off with SGLang's Rust API server, because only the Python server removes the internal resume parameters that
-    # a client could forge.
+    # Turn failover off with SGLang's Rust API server. Schedulers trust the request parameters that carry a resumed request's
+    # earlier output, and only the Python API server has kvferry's patch that strips those from client requests.
     if envs.SGLANG_RUST_SERVER.get():
         report_off(OptionalFeature.FAILOVER, "SGLANG_RUST_SERVER replaces the API server that records requests")
         return create(queue, *args)
@@ -98,7 +98,8 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat import admission, reports, resume
     from kvferry.workers.sglang.identity.weights import get_weights_name
 
-    # Patch SGLang's classes before creating the KV manager, which wraps the same methods on their instances.
+    # Install the patches for resuming requests before creating the KV manager. They replace methods on SGLang's classes, and the
+    # manager wraps the same methods on individual objects, so it must find the patched versions.
     resume.install(get_weights_name)
     reports.install(queue.scheduler, get_weights_name)
     manager = create(queue, *args)

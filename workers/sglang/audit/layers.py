@@ -133,7 +133,9 @@ class Layers:
         kind = entry.kind
         origin = buffer.origin
         if kind == "swa" and getattr(origin.holders[0], "request_window", None) is not None:
-            return  # This sliding window is not audited, because SGLang recomputes it instead of copying it.
+            # Leave sliding-window KV out of the audit if its pool has a request_window. SGLang then recomputes that KV instead of
+            # copying it, so there is no copy to check.
+            return
         if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
             return  # MXFP8 scales need no entry of their own, because they are read together with their values.
         if kind == "mamba":
@@ -190,7 +192,8 @@ class Layers:
         name = found.name
         if entry.kind in (*_WINDOWS, "swa_ring"):
             group = f"window {group}"
-            # A sliding window's MLA latent gets a distinct name, because the same layer may also have a compressed latent.
+            # Report a sliding window's MLA latent as "window latent". The same layer may also have a compressed latent, and the
+            # audit's results for the two must not share a name.
             name = "window latent" if name == "latent" else name
         if buffer.origin.field == "kv_score":
             group = f"inputs of {buffer.origin.holders[-2].ratio}-token compressors"

@@ -50,7 +50,11 @@ class Reading:
         self._num_replaced: Download | None = None
 
     def watch_slots(self) -> None:
-        """Detect whether the radix cache swaps the received pages for a concurrent request's before the audit has hashed them."""
+        """Detect whether SGLang replaces the KV pages that a request has received before the audit has hashed them.
+
+        The radix cache does that if a concurrent request has cached the same prefix. The audit then reports those tokens as
+        cached instead of received.
+        """
         self.job.digest(self._compare_slots(self._prompt.slots.clone()))
 
     def digest_metadata(self, fields: Mapping[str, bytes]) -> None:
@@ -64,8 +68,8 @@ class Reading:
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        # A router that does not ask for exact KV hashes fetches the audit's results once and does not poll, so finish the audit
-        # now.
+        # Routers poll for an audit's results only if they have asked for exact KV hashes. Any other router fetches the results
+        # just once, so the audit must be finished before this reply.
         if not order.wants_digests:
             job.finish()
         if job.is_done and self._num_replaced is not None:

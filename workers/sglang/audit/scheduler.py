@@ -245,8 +245,8 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        # A second audit of a request means that its KV was sent to another decode instance. Report all tokens as cached, because
-        # this KV now serves only as the reference for that copy.
+        # A request is audited a second time when it migrates to another decode instance, so that the router can compare the KV
+        # that arrives there with this original. Nothing is loaded or computed here for that, so report all tokens as cached.
         if audited.reading is not None:
             earlier = audited.reading.header
             return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)

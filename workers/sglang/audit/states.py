@@ -35,8 +35,8 @@ class StateStack:
         memory = self._spare.pop() if self._spare else None
         if memory is None or len(memory) < nbytes:
             memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu").numpy()
-        # torch keeps this view alive while any tensor uses its memory, so the view's finalizer shows when the memory can be
-        # reused.
+        # Put the snapshot's memory back on the list of spare buffers once no tensor uses it. A finalizer on this NumPy view
+        # detects that moment, because torch keeps the view alive for as long as any tensor that was created from it.
         lent = memory[:nbytes]
         weakref.finalize(lent, self._spare.append, memory)
         target = torch.from_numpy(lent).view(self.array.dtype).view(shape)

@@ -125,7 +125,8 @@ def describe_arrays(entry: Entry, geometry: Geometry) -> list[CacheArray]:
     if state is State.RECURRENT:
         has_sections = any(each.slicing.sections for each in entry.buffers)
         return [_shard_recurrent(each, geometry.tp_size, has_sections) for each in entry.buffers]
-    # In paged form, the draft model's circular KV buffer holds only this rank's heads, so it must not be marked as replicated.
+    # If SGLang keeps the draft model's circular KV buffer in pages, each TP rank holds only its own heads. The buffer must then
+    # not be described as identical on all ranks.
     if entry.kind == "draft_ring" and geometry.has_paged_ring:
         return [CacheArray(each.items) for each in entry.buffers]
     return [_shard(state, each, geometry) for each in entry.buffers]

@@ -77,8 +77,8 @@ def check_options(queue: Any) -> None:
     scheduler = queue.scheduler
     features = {
         "decode context parallelism": parallel.attn_dcp_size > 1,
-        # The next four options are unsupported, because they make ranks that hand-offs treat as replicas hold different KV or
-        # states.
+        # Hand-offs assume that certain ranks, such as context-parallel ones, hold identical KV and states, and read from only one
+        # of them. The next four options break that assumption, so they are refused.
         "--cp-kv-layout": parallel.cp_kv_layout is not None,
         "--enable-dsa-cache-layer-split": parallel.enable_dsa_cache_layer_split,
         "context parallelism with linear attention": parallel.enable_cp_tp_group_sharing,

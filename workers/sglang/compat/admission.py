@@ -37,7 +37,8 @@ def _admit(room: Room, queue: Any, rid: str, num_tokens: int) -> bool:
     ids = {each.rid for each in (*unallocated, *allocated) if not each.finished()}
     _, usage = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
     num_free = (1 - usage) * scheduler.max_total_num_tokens - sum(map(_count_tokens, unallocated))
-    # Subtract the KV slots that SGLang reserves for each request's decoding. Without room for them, the new request would wait.
+    # SGLang reserves KV slots for the future output of every request, so those do not count as free. A migrating request that was
+    # admitted without room for this reserve would wait in the queue instead of decoding.
     num_free -= queue.num_reserved_decode_tokens * (len(ids) + 1)
     return room.admit(rid, num_tokens, Occupancy(ids, scheduler.get_max_running_requests(), num_free))
 

@@ -25,8 +25,8 @@ def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None
         callback(req, req.metadata_buffer_index)
 
     def commit(original: Callable[..., None], /, decode_req: Any) -> None:
-        # A request that arrives with output is resuming, and its hand-off metadata is not audited. It ignores the metadata, and
-        # gets none at all if its KV comes from another decode instance.
+        # A request that already has output tokens is being resumed, so the audit skips the metadata of its hand-off (first token,
+        # log probabilities). Such a request ignores that metadata, and gets none if its KV comes from another decode instance.
         is_resumed = bool(decode_req.req.output_ids)
         original(decode_req)
         if not is_resumed:

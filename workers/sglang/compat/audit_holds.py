@@ -1,7 +1,8 @@
 """Patches a scheduler to keep a request's pages until an audit has read them, which takes many steps for a long prompt.
 
-All ranks must free pages at the same point. Tensor-parallel ranks agree on it. Pipeline stages and context-parallel ranks have no
-cheap way to, so there the audit reads whatever is left when the request ends.
+All ranks must free pages at the same point. Tensor-parallel ranks therefore agree on when their audits are done. Pipeline stages
+and context-parallel ranks cannot agree cheaply, so they keep no pages: the audit reads all remaining KV at once when the request
+ends.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 
-# The class name prefixes of scheduler messages during which audits may keep finished requests' pages. Any other message makes
-# them finish and free the pages, because it may need an idle scheduler, as a cache flush or weight update does.
+# The class name prefixes of the scheduler's routine input messages, which do not disturb audits. Any other message, such as a
+# cache flush or weight update, may need an idle scheduler. Before it is handled, the audits of finished requests are therefore
+# completed and their KV pages freed.
 _ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
 _FREED = "the instance needed the request's memory before the audit had read it"
 

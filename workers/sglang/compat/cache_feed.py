@@ -34,7 +34,8 @@ _UPDATES_PER_ORDER = 64
 
 def is_reporting_rank() -> bool:
     """Return whether this is the one scheduler of its data-parallel rank that would publish KV events."""
-    # kvferry forwards KV events to routers only in prefill/decode mode, so nothing would consume them otherwise.
+    # No rank reports unless the server runs with prefill/decode disaggregation, because only then does kvferry forward KV events
+    # to routers.
     is_disaggregated = get_disagg().disaggregation_mode != "null"
     return is_disaggregated and bool(is_kv_publisher_rank("{}"))
 
@@ -95,8 +96,8 @@ class SchedulerFeed:
         self._scheduler = scheduler
         self._rank: int | None = None
         self._log = FeedLog(has_copies=False)
-        # The subscriptions whose next update is not due yet. Once due, they move to the FeedLog, and wait there for a cache
-        # change.
+        # The API servers' subscriptions to cache updates that are waiting out their minimum interval between two updates. After
+        # the interval, a subscription is passed to the FeedLog, which answers it when the radix cache has changed.
         self._resting: list[_Order] = []
         intercept(scheduler, "process_input_requests", self._process)
         if is_reporting_rank():

@@ -33,7 +33,8 @@ def list_load_events(tree: Any) -> list[DeviceEvent] | None:
 def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_send: bool = True) -> None:
     sender = req.disagg_kv_sender
     events = list_load_events(scheduler.tree_cache)
-    # A health check has SGLang's fake sender, which cannot wait for HiCache loads, so it is sent as usual.
+    # Fall back to SGLang's unpatched behavior if the sender cannot wait for HiCache's host-to-device loads. That is so if their
+    # completion events are unknown, and for health checks, which use SGLang's fake sender.
     if events is None or not hasattr(sender, "load_events"):
         send(req, allow_send=allow_send)
         return

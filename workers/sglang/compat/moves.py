@@ -88,8 +88,8 @@ def observe_orders(
             true, it may return None to be called again in the scheduler's next iteration.
         on_step: Called in each iteration, also during a pause. Its argument is true if the scheduler is about to shut down.
     """
-    # The API server's unanswered calls to hand off a request's KV, each with the number of scheduler iterations that it has
-    # waited.
+    # The API server's requests to make a running request's KV available to another instance that this scheduler could not answer
+    # yet. Each is retried in every scheduler iteration, and is paired with the number of retries so far.
     waiting: list[tuple[Any, int]] = []
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
@@ -114,10 +114,13 @@ def observe_orders(
 
 
 class Suspensions:
-    """Stops the requests in ``offered`` from decoding while their KV and state are handed to another instance.
+    """Suspends the decoding of the requests in ``offered`` while another instance fetches their KV and recurrent states.
 
-    They return to the running batch while the scheduler handles messages, so that aborts and pauses find them. Create this object
-    before calling :func:`observe_orders`, so that a newly offered request is suspended before the next step.
+    A suspended request is taken out of SGLang's running batch. It is put back briefly whenever the scheduler handles its input
+    messages, so that aborts and pauses find it.
+
+    Create this object before calling :func:`observe_orders`, which patches the same scheduler method to start hand-offs. With
+    that order of patches, a request is suspended before the first step after its hand-off has started.
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
@@ -129,7 +132,10 @@ class Suspensions:
         intercept(scheduler, "is_fully_idle", self._is_idle)
 
     def finish_step(self) -> None:
-        """Process the result of the overlap scheduler's step in flight, which has already advanced the recurrent states."""
+        """Process the result of the overlap scheduler's step in flight, before a request is suspended.
+
+        That step has already advanced the request's recurrent states, so its token must be added to the output to match them.
+        """
         steps.finish_step(self._scheduler)
 
     def return_to(self, batch: Any) -> None:
@@ -153,21 +159,27 @@ class Suspensions:
         if self._offered and self._batch is None:
             running = scheduler.running_batch
             if rows := [row for row, each in enumerate(running.reqs) if each in self._offered]:
-                # A shallow copy suffices, because filtering replaces a batch's lists and tensors instead of changing them.
+                # Split the requests to suspend off into a copy of the running batch. A shallow copy suffices, because SGLang's
+                # filter_batch replaces a batch's lists and tensors instead of editing them.
                 self._batch = copy.copy(running)
                 self._batch.filter_batch(keep_indices=rows)
                 running.filter_batch(keep_indices=[row for row, each in enumerate(running.reqs) if each not in self._offered])
 
     def _is_idle(self, original: Callable[..., bool], /, for_health_check: bool = False, *args: Any, **kwargs: Any) -> bool:
-        """Count a scheduler with suspended requests as busy, because an idle one would report their KV as leaked.
+        """Report the scheduler as busy while requests are suspended for their migration to another instance.
 
-        Health checks are exempt: SGLang skips its probe request if the scheduler is busy, but suspended requests produce no
-        output that would show it to be healthy.
+        An idle SGLang scheduler would report their KV as leaked.
+
+        For a health check, suspended requests do not count. SGLang runs no probe request on a busy scheduler and waits for any
+        output instead, which suspended requests would never produce.
         """
         return (self._batch is None or for_health_check) and original(for_health_check, *args, **kwargs)
 
     def _admit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Admit new requests only if that leaves room in the batch for the requests that are suspended for a move."""
+        """Let SGLang add waiting requests to its batch only if that leaves room for the suspended requests to return.
+
+        A request is suspended, and outside the batch, while another instance fetches its KV to take it over.
+        """
         scheduler = self._scheduler
         if self._batch is None:
             return original(*args, **kwargs)

@@ -41,10 +41,10 @@ def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> N
 
 
 def _hold_earlier_output(stream: Callable[..., None], streamer: Any, /, reqs: list[Any], *args: Any, **kwargs: Any) -> None:
-    """Hold back a resumed request's earlier output until it has a new token.
+    """Keep the scheduler from streaming a resumed request's restored output until it has generated a new token here.
 
-    On seeing output, the router ends the request on its previous instance. That must wait until this one has shown that it can
-    continue.
+    As soon as the router sees any output from this instance, it ends the request on the previous one. That must not happen before
+    this instance has proved that it can continue the request.
     """
     stream(streamer, [each for each in reqs if not _awaits_token(each)], *args, **kwargs)
 

@@ -34,7 +34,8 @@ def install() -> None:
 
 @cache
 def _patch(scheduler: Any) -> None:
-    # A decode instance returns no routed experts for the prompt, so its cache hits need no patch.
+    # On a decode instance, only preemptions need patches to keep routed_experts correct. Prefix cache hits do not, because a
+    # decode instance returns no routed experts for prompt tokens.
     if scheduler.disaggregation_mode.value == "decode":
         intercept(scheduler.request_retirer, "retract", partial(_keep_rows, scheduler))
         intercept(SchedulerBatchResultProcessor, "_maybe_collect_routed_experts", _restore_rows)
@@ -104,17 +105,20 @@ class _CachedSlots:
             prepare(req, tree_cache, *args, **kwargs)
 
     def insert(self, checkpoint: Callable[..., None], /, req: Any, *, up_to: int, **kwargs: Any) -> None:
-        """Insert the KV that a request has computed into the cache.
+        """Insert a request's computed KV into the radix cache, and keep the record of each token's routed experts with its KV.
 
-        Where the cache already has those tokens, SGLang moves the request to the cached slots, so the rows that record its routed
-        experts must move too. With the overlap scheduler, the step in flight has not recorded its experts yet. If that step is a
-        chunk of the prompt, the insertion is put off until the last chunk. If it is the surplus step after the request's last
-        token, its slot is left out.
+        SGLang records the experts by KV slot. If the cache already has some of the tokens, SGLang switches the request to the
+        cached slots, so this copies the request's records to those that have none.
+
+        With the overlap scheduler, the step in flight has not recorded its experts yet. During a chunked prefill, the insertion
+        is therefore put off until the last chunk. For a finished request, the slot of the extra step that the overlap scheduler
+        runs after the last token is not marked as recorded.
         """
         if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
             return
         end = min(up_to, len(req.origin_input_ids) + len(req.output_ids) - 1) if req.finished() else up_to
-        # The slot indices are a view, so they will show the cached slots once SGLang has switched the request to those.
+        # `slots` is a live view of the request's row in SGLang's token-to-KV-slot table. The insertion below may switch that row
+        # to slots that the radix cache already had, so `computed` keeps a copy of the original slots.
         slots = self._slots_by_request[req.kv.req_pool_idx, req.kv.cache_protected_len : end]
         computed = slots.to(torch.int64, copy=True)
         self._has_row.index_fill_(0, computed, True)

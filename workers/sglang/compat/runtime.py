@@ -66,7 +66,8 @@ def get_local_rank() -> int:
     """Return this scheduler's index among those of its server on this host."""
     parallel = get_parallel()
     ranks_per_host = max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes)
-    # With DP attention, the DP rank does not count as a replica, because it only subdivides the TP ranks.
+    # Without DP attention, each DP rank is a model replica with its own schedulers, and so offsets the index. With DP attention,
+    # the DP ranks are subsets of the TP ranks, and add no offset.
     replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0
     return int(replica * ranks_per_host + (parallel.pp_rank * parallel.tp_size + parallel.tp_rank) % ranks_per_host)
 

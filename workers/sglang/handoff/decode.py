@@ -137,8 +137,8 @@ class Receiver(Transfer, BaseKVReceiver):
         self.bootstrap_addr = bootstrap_addr
         self.info = PrefillInfo()
         self.calls: list[Future[Any]] = []
-        # Whether this receiver must itself ask the prefill instance to recompute the KV, as after a preemption. For a request
-        # that resumes from another instance, the router does that.
+        # Whether this receiver must send the prefill instance a request to compute the KV again, as after a preemption. It is
+        # cleared for a request that resumes from another instance, because the router arranges for that request's KV.
         self.needs_recompute = True
         self._ranks: Mapping[Position, str] = {}
         self._incoming: IncomingHandoff | None = None
@@ -147,9 +147,10 @@ class Receiver(Transfer, BaseKVReceiver):
 
     @property
     def abort_notified(self) -> bool:
-        """Whether SGLang must defer the release of this failed request's pages. It does so on all ranks if one says so.
+        """Whether SGLang must keep this failed request's KV pages allocated, because a transfer may still write them.
 
-        SGLang does not share that decision between pipeline stages, so with several stages and RDMA or NIXL it is always true.
+        If one rank of a pipeline stage returns True, SGLang keeps the pages on all ranks of that stage, but not on other stages.
+        To keep the stages consistent, this is always True with pipeline parallelism and RDMA or NIXL.
         """
         return self._incoming in self.kv_mgr.failed or (self._defers_release and self.kv_mgr.sizes.pp > 1)
 
@@ -184,13 +185,15 @@ class Receiver(Transfer, BaseKVReceiver):
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            # If the whole prompt is cached, only SGLang's padding page is transferred, to carry the first token. It goes through
-            # host staging: kernels write that page at any time, which would corrupt the test pattern that verifies RDMA or NIXL.
+            # If the whole prompt is cached here, the hand-off is needed only for the first token, and transfers SGLang's padding
+            # page as a dummy. That page must go through host staging. kvferry checks an RDMA or NIXL connection by receiving
+            # known bytes into a destination page, and kernels could overwrite those in the padding page at any time.
             is_padding = not len(kv_indices)
             pages = PADDING_PAGE if is_padding else kv_indices
             others = manager.list_other_blocks(state_indices)
-            # Use host staging if the transfer rewrites a cached prefix. Other requests read those pages, and RDMA or NIXL would
-            # write test patterns there, and KV whose transfer may yet fail.
+            # Receive through host staging if the hand-off also overwrites pages of a cached prefix, which other requests are
+            # reading. With RDMA or NIXL, those requests could see the known bytes that kvferry sends to check a connection, or
+            # the KV of a transfer that later fails.
             is_staged = is_padding or bool(decode_prefix_len and manager.rewrites_prefix)
             incoming = manager.cache.receive(
                 self._name, pages, sources, other_blocks=others, note=note, staged=is_staged, timeout=manager.timeout
@@ -220,8 +223,8 @@ class Receiver(Transfer, BaseKVReceiver):
         return int(KVPoll.Success)
 
     def _release_peers(self) -> None:
-        # Forget the prefill instance's cached addresses even after an abort. Outdated addresses make a request hang, which a
-        # router ends by aborting it.
+        # Drop the cached rank addresses of the prefill instance, so that the next request looks them up again. Do so even if this
+        # request was merely aborted, because the router may have aborted it for hanging on outdated addresses.
         if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
             del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
         if self._incoming is None:

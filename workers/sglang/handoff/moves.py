@@ -108,8 +108,9 @@ class Moves:
             self._suspensions.finish_step()
         if self._can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
-            # A recurrent state can be sent only if the API server has been sent every token that the state reflects. SGLang holds
-            # tokens back within a stream interval, and while they could be the start of a stop string.
+            # The new instance resumes from the tokens that this API server has received, so a recurrent state may be sent only if
+            # it includes no later token. It can include some, because the scheduler buffers tokens within a stream interval, and
+            # while they could be the start of a stop string.
             is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
             if is_ahead and may_wait:
                 return None
@@ -171,7 +172,7 @@ def _report_limit(reason: str) -> None:
 
 
 class _Sender(Transfer):
-    """Sends a moving request's KV: waits for the target instance's request, and then sends the pages that it names."""
+    """Sends the KV of a running request that migrates to another decode instance, once that instance asks for a token range."""
 
     def __init__(self, manager: DecodeManager, queue: Any, name: str, request: Any) -> None:
         super().__init__(request.bootstrap_room)
@@ -181,7 +182,8 @@ class _Sender(Transfer):
         self._request = request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
-        self.num_tokens = 0  # The receiver will have the KV of this many tokens after the transfer.
+        # The number of the request's leading tokens whose KV the target instance will have after the transfer.
+        self.num_tokens = 0
 
     @property
     def name(self) -> str:
@@ -208,7 +210,10 @@ class _Sender(Transfer):
         return note
 
     def _send(self, note: _Note) -> bool:
-        """Start the transfer, or return False if other ranks hold the same KV and send it."""
+        """Start sending the KV that the target instance has requested in ``note``, and return True.
+
+        Returns False if this rank has nothing to send, because other ranks hold the same KV and send it.
+        """
         manager = self._manager
         self.num_tokens = note.end
         pairing = manager.pair(self._name, manager.sizes, Position(note.pp_size, 1, note.tp_size))
@@ -228,7 +233,10 @@ class _Sender(Transfer):
 
 
 class _Receiver(Receiver):
-    """Receives a moving request's KV from another decode instance, in place of the ``usual`` receiver from a prefill instance."""
+    """Receives the KV of a running request that migrates here from another decode instance.
+
+    It replaces ``usual``, the receiver that SGLang has created to get the request's KV from a prefill instance.
+    """
 
     def __init__(self, usual: Receiver, queue: Any, request: Any, offer: Offer) -> None:
         super().__init__(usual.kv_mgr, usual.bootstrap_addr, usual.bootstrap_room)

@@ -34,9 +34,10 @@ class Pairing:
     rotation: int
 
     def list_sources(self, rank: Position) -> list[Position]:
-        """Return the prefill ranks that send to a decode rank.
+        """Return the prefill ranks that send KV to the decode rank ``rank``.
 
-        The matching pipeline stage comes first, because its metadata has SGLang's KV checksum.
+        Those with the same pipeline stage index as ``rank`` are listed first, because their hand-off metadata has the KV checksum
+        that SGLang verifies on ``rank``.
         """
         stages = sorted(range(self.prefill.pp), key=lambda stage: stage != rank.pp)
         return [

@@ -53,7 +53,9 @@ class PrefillManager(Manager):
 
     role = Role.PREFILL
     stages: StageStates | None = None
-    deferred_bootstrap = None  # SGLang reads this attribute for an allocation policy that kvferry does not support.
+    # SGLang expects every prefill KV manager to have `deferred_bootstrap`. It stays None, because kvferry does not support the KV
+    # allocation policy that uses it.
+    deferred_bootstrap = None
 
     def register_to_bootstrap(self) -> None:
         bootstrap.call("PUT", self._bootstrap, "/route", self._route | {"rank_ip": self.cache.address})
@@ -99,7 +101,8 @@ class PrefillManager(Manager):
             "transfer_backend": BACKEND,
             "prefill_http_port": serving.port,
         }
-        # Senders are identified across stages by their order of creation, which is the same everywhere. A bootstrap room could be
+        # This counter numbers the KV senders, so that pipeline stages can tell each other about the sender of one request. All
+        # stages create senders in the same order. SGLang's own hand-off ID, the bootstrap room, is unsuitable because it can be
         # reused.
         self.numbers = count()
         if parallel.pp_size > 1:
@@ -158,8 +161,8 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
 
     def pop_decode_prefix_len(self) -> int:
-        # Polling parses the decode side's message, which has the prefix length. SGLang itself polls only on the first pipeline
-        # stage.
+        # Call poll() to parse the decode instance's hand-off request, which has the length of its cached prefix. That may not
+        # have happened yet, because SGLang calls poll() only on the first pipeline stage.
         self.poll()
         return self._note.prefix_tokens if self._note else 0
 
@@ -218,9 +221,10 @@ class Sender(Transfer, BaseKVSender):
         return min(self.poll(), *self._list_later_stages(KVPoll.Bootstrapping))
 
     def poll_pp_release(self) -> int:
-        """Return the sender's lowest state over all pipeline stages, which decides when its pages are freed.
+        """Return the least advanced ``KVPoll`` state of this request's senders on this and the later pipeline stages.
 
-        A failure need not wait for the other stages, because each stops its own transfer before it frees the pages.
+        SGLang uses it to decide when to free the request's KV pages. A failure on one stage is returned even if others are still
+        sending. That is safe, because each stage stops its own transfer before it frees its pages.
         """
         return min(self.poll(), *self._list_later_stages(KVPoll.Failed))
 

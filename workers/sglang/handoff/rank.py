@@ -48,9 +48,10 @@ __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"
 log = logging.getLogger(__name__)
 
 PADDING_PAGE = (0,)
-"""The page that is transferred if the decode side has cached the whole prompt, so that the first token can follow it.
+"""SGLang's page 0, which it never allocates to a request, and which serves as the dummy payload of a hand-off without KV.
 
-SGLang never allocates this page.
+If the decode instance has cached the whole prompt, it still needs the first token, and a hand-off sends that only along with a
+page.
 """
 
 _ATTACH_SECONDS = 120.0
@@ -83,7 +84,8 @@ class IdleWaiter:
             self._poller.register(source, events)
         is_alone = get_parallel().tp_size == get_parallel().pp_size == 1
         self._sees_all_work = bool(inputs) and is_alone and not scheduler.enable_hierarchical_cache
-        # Sleep when idle only if SGLang polls transfers in every iteration. Otherwise each skipped poll would add a sleep.
+        # Let the idle scheduler sleep only if SGLang polls transfers in every loop iteration. With a longer polling interval, it
+        # would sleep several times between two polls, and so notice finished transfers late.
         if get_disagg().disaggregation_decode_polling_interval <= 1:
             run_when_idle(scheduler, self._wait)
 
@@ -134,8 +136,9 @@ class Manager(BaseKVManager):
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
         self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
         ranks = {"block_tokens": args.page_size, "tp_rank": parallel.attn_tp_rank, "tp_size": parallel.attn_tp_size}
-        # A cache that is registered as CacheGroups has its array shapes compared separately. The spec's shape is then a
-        # placeholder, and only the dtypes and layouts are added to the fingerprint that peers compare.
+        # A cache that is not plain K and V is registered as groups of byte arrays, whose shapes peers compare array by array. Its
+        # KVSpec therefore has only placeholder dimensions. Byte arrays do not show their dtypes and page layouts, so those are
+        # added to the fingerprint that peers must match.
         if self._groups:
             formats = ", ".join(
                 map(str, (args.kv_cache_dtype_str, args.kv_layout, args.swa_kv_cache_layout, self._groups.dtypes))
@@ -263,8 +266,8 @@ class Transfer:
     def clear(self) -> None:
         if self.conclude_state is None:
             self._fail(None)
-        # Wait for the transfer to stop, because SGLang is about to free the pages. If SGLang deferred that, it has stopped
-        # already.
+        # Block until the background transfer has stopped, because SGLang is about to free the request's KV pages. This returns at
+        # once if SGLang has already put off freeing them until the transfer's end.
         if self._job is not None:
             wait([self._job.future])
 

@@ -60,7 +60,8 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     tensors = _NamedTensors(weights)
     weakref.finalize(tensors, stack.close)
     for role, runner in context.runners:
-        # Only the target model is checked for tied embeddings, because a draft model uses the target's lm_head.
+        # Refuse weights with a separate lm_head if the model ties lm_head to its input embeddings. A draft model needs no such
+        # check, because it uses the target model's lm_head.
         if role == "target":
             weights.check_tying(runner.model)
     return tensors

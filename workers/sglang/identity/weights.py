@@ -49,8 +49,8 @@ class Identity:
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
-        # A weight_version that does not identify the loaded weights: the one from before the latest update, or SGLang's default
-        # if the checkpoint could not be hashed.
+        # While SGLang's weight_version equals this value, the loaded weights count as unknown and their KV is not shared. It is
+        # the version from before the latest weight update, or SGLang's default version if the checkpoint could not be hashed.
         self._stale_version: str | None = _DEFAULT_VERSION
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):

@@ -36,7 +36,8 @@ class ChatIds:
             self._prompt = output.get("prompt_token_ids")
         ids = output["output_ids"]
         total = output["meta_info"]["completion_tokens"]
-        # With incremental output, output_ids has only the new tokens. Otherwise it has all, and may have grown since this output.
+        # Queue the token IDs that are new in this engine output. With SGLang's incremental output, output_ids has only those.
+        # Otherwise it is the request's live list of all output tokens, to which later steps may already have appended.
         self._pending += ids[self._num_tokens : total] if len(ids) >= total else ids
         self._num_tokens = total
         self._is_finishing = bool(output["meta_info"].get("finish_reason"))
@@ -44,7 +45,8 @@ class ChatIds:
     def rewrite(self, event: str) -> str:
         """Return a server-sent event with its token IDs added, or an empty string if it must wait for the next event."""
         if '"choices":[{' in event:
-            if self._prompt is not None:  # The first event, which announces the role, gets the prompt's tokens.
+            # Add prompt_token_ids only to the chat stream's first event, which is the one with the assistant role.
+            if self._prompt is not None:
                 event = _add_field(event, "prompt_token_ids", self._prompt)
                 self._prompt = None
             elif self._is_finishing and '"finish_reason":null' in event:

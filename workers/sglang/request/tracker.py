@@ -67,9 +67,10 @@ class ComputationTracker:
             self.report = replace(self.report, difference=str(difference))
 
     def note_kv(self, weights: str, *, is_moved: bool) -> None:
-        """Record that the request's KV has arrived from an instance with these ``weights``.
+        """Record that the request's KV has arrived from another instance, which computed it with the model ``weights``.
 
-        If no step has run here yet, those weights also produced its first token.
+        If the request has not run here yet, its first token is attributed to those weights too. ``is_moved`` means that the KV
+        comes from the request's previous decode instance, and not from a prefill instance.
         """
         was_stale = is_moved and self._earlier is not None and self._earlier.has_stale_kv
         self._kv_weights = None if was_stale else weights
@@ -81,7 +82,10 @@ class ComputationTracker:
         return self._has_stepped and weights != self.report.weights
 
     def check_step(self, weights: str) -> bool:
-        """Record the weights of a step that is about to start, and return whether the request may continue with them."""
+        """Record which model weights will compute the request's next step, and return whether the request may continue.
+
+        A resumed request may not if its first step here would use other weights or another adapter than its earlier output did.
+        """
         if self._earlier is not None and not self._has_stepped:
             self.refuse(find_model_difference(self._earlier, weights, self.report.adapter))
         self._has_stepped = True

@@ -34,7 +34,8 @@ class RequestCheck:
         self._prompt: Sequence[int] = ()
         self._params: Any = None
         self._media: Any = None
-        # Each change of weights or adapter is listed with the output length from which it applies.
+        # The history of the weights and LoRA adapter that compute this request. Each entry pairs a number of output tokens with
+        # the model that applies from that point of the output on.
         self._changes: list[tuple[int, Computation]] = []
 
     def adopt(self, request: Any) -> None:
@@ -75,7 +76,10 @@ class RequestCheck:
         return True
 
     def note_submitted(self) -> None:
-        """Digest the prompt while the prefill runs, so that the first token does not wait for that."""
+        """Hash the prompt of a request that has just been sent to the scheduler, so that the hashing overlaps with its prefill.
+
+        The hash is recorded with the first output token for a later failover, and computing it only then would delay that token.
+        """
         _ = self._resolved
         self._media = None
 

@@ -66,8 +66,8 @@ class Results:
         """Record the engine's next result, and yield the results for SGLang's parsers, starting with any replayed ones."""
         reason = self.keep_cache_hits(result)["meta_info"].get("finish_reason")
         if reason and reason["type"] == "abort":
-            # Mark an aborted stream as failed only if it has produced output. Otherwise the router retries it as an ordinary
-            # request.
+            # SGLang has aborted the request. Report a mid-stream failure to the router only if the response already has output.
+            # Without output there is nothing to resume, and the router retries it as an ordinary request.
             if self._cached or self._earlier:
                 self._stream.fail(int(reason.get("status_code") or 0), str(reason.get("message")))
             yield result
@@ -116,13 +116,15 @@ class Results:
         meta = result["meta_info"]
         reason = result["meta_info"].get("finish_reason")
         sources = _get_lists(result)
-        # Cut the token lists at this result's own count. Without incremental output, SGLang may have appended to them since.
+        # Read the result's token IDs and log probabilities only up to its completion_tokens. Without incremental output, SGLang
+        # shares those lists between results, and may already have appended later tokens.
         end = meta["completion_tokens"] - self._token_offset
         lists = {name: each[self._num_tokens - self._token_offset : end] for name, each in sources.items()}
         text = result["text"][self._num_chars - self._char_offset :]
         tokens = lists["output_ids"]
-        # This instance's detokenizer may hold back text that the previous instance has already sent. That instance's text is then
-        # used below, so that the output never shrinks.
+        # After a resume, this instance's cumulative text can be shorter than what the previous instance has sent, because the
+        # detokenizer holds back trailing text. SGLang's parsers then get the previous instance's text, so that their input never
+        # shrinks.
         is_behind = self._char_offset + len(result["text"]) < self._num_chars
         if self._earlier and not (text or tokens or reason):
             return

@@ -119,8 +119,8 @@ class ServerAdapter:
         return features | {Feature.OFFERS} if self._make_offer else features
 
     def list_conditions(self) -> list[Feature]:
-        # After SIGTERM, SGLang itself waits for its requests to end, so it is enough to tell routers that the instance is
-        # leaving.
+        # After SIGTERM, tell routers that the instance is shutting down. kvferry need not delay the shutdown, because SGLang
+        # itself waits for running requests to end.
         if self._manager.gracefully_exit:
             return [Feature.LEAVING]
         return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]
@@ -215,8 +215,8 @@ class ServerAdapter:
             await original(tokenized)
             return
         if not request.check.prepare(tokenized):
-            # The request cannot resume here. Aborting it makes SGLang end it and free its media, instead of sending it to the
-            # scheduler.
+            # The request cannot resume here, because its prompt or settings differ from those on its previous instance. Abort it,
+            # so that SGLang ends it and frees its media instead of sending it to the scheduler.
             self._manager.abort_request(tokenized.rid)
         request.state = state
         state.kvferry_check = request.check

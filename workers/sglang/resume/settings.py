@@ -10,7 +10,8 @@ import msgspec
 
 from kvferry.common.protocol.digest import hash_values
 
-# These patterns search the raw body. Quotes inside JSON strings are escaped, so a message's text cannot match them.
+# These patterns detect tool definitions and media URLs in a request's JSON body without parsing it. The text of a chat message
+# cannot match them, because quotes inside JSON strings are escaped.
 _TOOLS = re.compile(rb'"tools"\s*:\s*\[\s*\{')
 _MEDIA_URL = re.compile(rb'url"\s*:\s*"(?!data:)')
 _GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
@@ -106,8 +107,9 @@ class Settings:
         if any(grammars := [getattr(params, name, None) for name in _GRAMMARS]):
             settings["grammar"] = hash_values(grammars, self._grammar_options)
         if media is not None:
-            # SGLang's media hashes also depend on the model's path, so they are compared only for media that are downloaded from
-            # a URL.
+            # Include the media's content hashes in the settings that a resuming instance must match only if the request has a
+            # media URL, whose content can change. SGLang's hashes also depend on the model's path, so they can differ between
+            # instances for equal media.
             downloads = getattr(media, "mm_items", ()) if _MEDIA_URL.search(body) else ()
             settings["media"] = hash_values(self._media_options, [getattr(item, "identity", None) for item in downloads])
         return {name: value for name, value in settings.items() if value}

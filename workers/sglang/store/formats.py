@@ -60,10 +60,11 @@ def count_host_ranks(config: Any) -> int:
 
 
 def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share | None:
-    """Return which part of a block this rank writes when ``num_ranks`` ranks store a pool together, or None if they cannot.
+    """Return which KV heads of each store block this rank writes, if ``num_ranks`` ranks store a HiCache host pool together.
 
-    The result's ``layout`` describes only how heads are divided among ranks, and its other dimensions are placeholders. A
-    replicated pool counts as one head.
+    The result is None if the pool's pages cannot be divided by head among that many ranks. Its ``layout`` describes only how
+    heads are divided among ranks, and the other dimensions are placeholders. A pool that is identical on all ranks counts as one
+    head.
     """
     sharding = POOLS.get(name, Sharding.PER_RANK)
     size = config.tp_size
@@ -89,7 +90,10 @@ def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share 
 
 
 def share_by_rank(config: Any, num_ranks: int = 1) -> Share:
-    """Return a division of stored blocks in which each rank writes its own part, without regard to heads or replicas."""
+    """Return this rank's slice of a store block that is divided evenly among ``num_ranks`` tensor-parallel ranks.
+
+    Each rank writes its own slice, even if other ranks hold the same KV heads.
+    """
     return Share(Layout(1, 1, 1, 1, DType.UINT8, 1, tp_rank=config.tp_rank, tp_size=config.tp_size), num_ranks)
 
 
@@ -155,7 +159,8 @@ def _count_copies(name: str, pool: Any, tp_size: int) -> int:
 
     Assuming 1 is safe, and costs only memory and the hits at other TP sizes.
     """
-    # Replication is inferred only for a pool with one head per rank and no draft model layers, whose total head count is unknown.
+    # Ranks can hold copies of the same KV head only if each has a single head. Counting the copies needs the total number of
+    # heads, which is known only for the target model's attention layers, so assume no copies for any other pool.
     if pool.head_num > 1 or name not in ("kv", "swa") or pool.layer_num != pool.target_layer_num:
         return 1
     num_heads = count_model_heads(is_window=name == "swa")

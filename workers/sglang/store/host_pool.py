@@ -85,7 +85,8 @@ def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list
     consist of separately sharded sections with the sizes ``sections``, and ``axis`` is that state's channel axis.
     """
     device = pool.buffer_info
-    # The byte order in the host pool is known only if the device's states are contiguous, in which case it is the same.
+    # Splitting a recurrent state by head requires knowing the order of its elements in the host pool. That is known only if the
+    # state tensors on the device are contiguous, because the host pool then has the same order.
     is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))
     if not (sections and is_dense and pool.temporal_buffer.numel()) or len(pool.conv_buffer) > 1 or pool.slot_state_buffers:
         return []

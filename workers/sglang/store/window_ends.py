@@ -9,8 +9,8 @@ __all__ = ["find_window_ends"]
 # The search stops after finding this many usable prefix lengths, because each lookup costs a round trip. SGLang picks the longest
 # prefix that all ranks and pools have, which is nearly always among them.
 _MAX_WINDOW_ENDS = 4
-# Only this many lookups of a search include the object store. A miss there takes tens of milliseconds, and a search for a
-# recurrent state can miss once per page.
+# When searching for a stored sliding window or recurrent state, at most this many lookups may go to object storage. A miss there
+# takes tens of milliseconds, and a search for a recurrent state can miss once for each page of the prompt.
 _MAX_FULL_LOOKUPS = 4
 
 _Lookup = Callable[[Sequence[str]], int]
