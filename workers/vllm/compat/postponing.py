@@ -1,8 +1,8 @@
 """Makes vLLM's scheduler keep a request waiting whenever ``get_num_new_matched_tokens`` returns None.
 
 The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. But vLLM
-ignores the None, and schedules the request, if it has ``skip_reading_external_kv`` set: one with prompt logprobs, or from 0.36 on
-one whose load has failed. This module therefore clears that flag on a postponed request while vLLM schedules the step, and
+ignores the None, and schedules the request, if it has ``skip_reading_external_kv`` set. vLLM sets that flag for prompt logprobs,
+and from 0.36 on after a failed load. This module therefore clears it on a postponed request while vLLM schedules the step, and
 restores it afterwards.
 """
 
