@@ -129,10 +129,12 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     gaps = "; ".join(list_gaps(registry))
     if registry.is_ready():
         return gaps or None
+    starting = ", ".join(node.address.node for node in registry.find_starting_nodes())
+    if starting:
+        return f"no worker has attached to {starting} yet"
     if not statuses:
         return "no compatible prefill/decode pair is registered"
-    starting = ", ".join(node.address.node for node in registry.find_starting_nodes())
-    return f"no worker has attached to {starting} yet" if starting else gaps or "no pair is healthy"
+    return gaps or "no pair is healthy"
 
 
 def _count_sent(others: Work | None, name: str) -> int:

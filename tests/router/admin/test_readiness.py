@@ -1,0 +1,16 @@
+"""What ``/ready`` says before any instance has registered."""
+
+from dataclasses import replace
+
+from kvferry.bench.router.engine import build_announcement
+from kvferry.router.admin.views import readiness
+from kvferry.router.fleet.registry import Registry
+from kvferry.types import Role
+
+
+def test_sidecars_without_an_engine_are_named_before_any_pair_exists():
+    registry = Registry()
+    assert readiness(registry, None)["why"] == "no compatible prefill/decode pair is registered"
+    attached = build_announcement("decode-0", Role.DECODE, "http://host", "host:1")
+    registry.set_nodes([replace(attached, engine=None)])
+    assert readiness(registry, None)["why"] == "no worker has attached to decode-0 yet"
