@@ -58,7 +58,6 @@ async def run(command, **variables):
     process = await asyncio.create_subprocess_shell(command, env=environment, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
     assert process.returncode == 0, command
-    print(f"$ {command}\n{output.decode()}")  # With -s, this is the page's output.
     return output.decode()
 
 
