@@ -128,9 +128,9 @@ class Arena:
         del self._map  # Drop the reference, so that the arena is unmapped as soon as its last view is gone.
 
     def __del__(self) -> None:
-        # Close the descriptor here, because an engine that shuts down cannot call close() while its KV cache may still be in the
-        # arena. The mapping has its own descriptor, so the file locks that tell the sidecar that the arena is in use last until
-        # the last array view is gone.
+        # An engine that shuts down cannot call close() while its KV cache may still be in the arena, because close() drops the
+        # file locks that keep the sidecar from reusing that memory. So close only the descriptor here, to avoid leaking it. The
+        # mapping has its own descriptor, which keeps the locks until the last array view is gone.
         if self.kind is ArenaKind.ATTACHED and self.fd >= 0:
             os.close(self.fd)
 
@@ -150,8 +150,9 @@ class Arena:
         def allocate_chunk(start: int) -> None:
             nonlocal done
             nbytes = min(chunk_bytes, self.size - start)
-            # Only posix_fallocate guarantees that the memory is reserved. It runs after prefaulting, because it locks the whole
-            # file and ignores MADV_HUGEPAGE.
+            # Prefaulting allocates the pages in parallel and can use huge pages, but ignores failures. posix_fallocate then
+            # guarantees that all pages are reserved. On its own it would be slower, because it locks the whole file against the
+            # other threads, and it ignores MADV_HUGEPAGE.
             prefault(self.array[start : start + nbytes])
             os.posix_fallocate(self.fd, start, nbytes)
             with reporting:

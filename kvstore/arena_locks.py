@@ -23,8 +23,9 @@ __all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "take_over", 
 
 FIRST_UNCLAIMED = 1 << 48
 _PROCESS_NUMBERS = range(1 << 46, 1 << 47)
-# An engine process marks the arena as in use by locking the byte at its PID plus this random number. The PID alone is not unique,
-# because processes in different PID namespaces can have the same one.
+# An engine process marks the pool's shared memory (arena) as in use with a one-byte file lock, whose offset must be unique to
+# that process. The offset is derived from its PID plus this random number, because processes in different PID namespaces can have
+# the same PID.
 _SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)
 _FLOCK = struct.Struct("hhqqi4x")  # The fields of ``struct flock``: type, whence, start, length and pid.
 
@@ -47,10 +48,11 @@ def is_locked(fd: int, number: int, count: int = 1) -> bool:
 
 
 def claim(fd: int, membership: int) -> None:
-    """Move the byte lock that tells the sidecar that this worker can still access the arena to the offset ``membership``.
+    """Tell the sidecar which engine this worker belongs to, by moving the worker's file lock to the offset ``membership``.
 
-    That offset identifies the worker's engine in a shared pool. If the move fails, the lock stays at the offset that the sidecar
-    chose when it sent the arena, which shows only that some worker has access.
+    The worker holds a one-byte lock on the pool's shared memory for as long as it can access it, and ``membership`` is its
+    engine's number. The sidecar checks that offset before it reuses the blocks of an engine that has left. If the move fails, the
+    worker keeps the lock that came with ``fd``, which the sidecar attributes to every engine that the worker could belong to.
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)

@@ -161,8 +161,10 @@ class Loan:
     def wait(self) -> None:
         """Block until the sidecar's NICs can no longer access the memory. A frozen sidecar must first resume or die.
 
-        The end of the connection proves nothing. The kernel closes a killed process's files in no particular order, and until it
-        has closed the RDMA devices, their queue pairs accept writes. A pidfd becomes readable only after that.
+        This returns when the sidecar confirms that it has deregistered the memory. If the connection closes without that
+        confirmation, it waits on a pidfd for the sidecar's process to exit. The kernel closes a killed process's files in no
+        particular order, so its RDMA queue pairs may still accept writes after its socket has closed. The pidfd becomes readable
+        only once all files are closed.
         """
         if _receive(self._connection) != RELEASED:
             exit_poll = select.poll()

@@ -92,5 +92,6 @@ def extend_wait(socket_dir: Path, seconds: float) -> float:
         idle_seconds = time.time() - (resolve_socket_dir(socket_dir) / PROGRESS_FILE).stat().st_mtime
     except OSError:
         return 0.0
-    # The idle time is negative if the wall clock was set back. Its absolute value keeps that from prolonging the wait.
+    # If the wall clock was set back, the last progress seems to lie in the future and the idle time is negative. Use its absolute
+    # value, so that the result never exceeds ``seconds``.
     return max(0.0, seconds - abs(idle_seconds))

@@ -128,9 +128,10 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # Delete the block entries of nodes that have left. Entries name their node by an ID (tag), and a tag is orphaned if the
-        # previous report found it in use but the table of live nodes that was just read lacks it. The table must be the newer of
-        # the two, or a node that has just joined would seem to have left.
+        # Delete the block entries of nodes that have left. Each entry names its node by an ID (tag), so a tag that is missing
+        # from the table of live nodes belongs to such a node. Check the tags that the previous report found in Redis, and keep
+        # those of this report for the next one. That way the table is always newer than the tags, and a node that has just joined
+        # is not mistaken for one that has left.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():
@@ -170,7 +171,7 @@ class RedisDirectory:
             version, listed = update
             tags = dict(zip(listed[1::2], listed[::2], strict=True))
         # Store the table that maps IDs (tags) to nodes even if Redis reported it unchanged. During the await above, a concurrent
-        # call may have overwritten self._tags with an older version.
+        # call may have overwritten self._tags with an older version, and the caller needs the version that matches ``results``.
         self._tags_version = version
         self._tags = tags
         return results

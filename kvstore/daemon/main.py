@@ -94,7 +94,10 @@ def _require_writable(ready_fd: int) -> None:
 
 
 def _with_defaults(config: DaemonConfig) -> DaemonConfig:
-    """Fill in the node name. Sidecars on one host get different names from their socket directories."""
+    """Fill in the node name, which defaults to the host name.
+
+    The name of a non-default socket directory is appended, so that several sidecars on one host get different names.
+    """
     suffix = f"-{config.socket_dir.name}" if config.socket_dir != DEFAULT_SOCKET_DIR else ""
     return replace(config, node=config.node or socket.gethostname() + suffix)
 

@@ -76,8 +76,8 @@ log = logging.getLogger(__name__)
 
 _PRIMARY = ""
 _STOP_SECONDS = 0.5
-# The time for flushing blocks to the lower tiers at shutdown. It is half the time after which a client or engine kills its
-# embedded sidecar.
+# The time for writing cached blocks to the disk and object tiers at shutdown. A client or engine that started its own sidecar
+# kills it if stopping takes twice this long, so this leaves time for the rest of the shutdown.
 _FLUSH_SECONDS = 5.0
 # Idle time after which a channel to a peer is closed. It is longer than any call.
 _IDLE_SECONDS = 600.0
@@ -268,8 +268,8 @@ class Sidecar:
         """Return the store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
 
         ``rank`` and ``local_rank`` are those of the first rank. ``is_only`` says that this is the sidecar's only store pool. Such
-        a pool also uses the existing ``rankN`` disk directories of higher ranks. ``num_ranks`` can be too low to cover them,
-        because vLLM may not report how many engines share the sidecar.
+        a pool also takes over any existing ``rankN`` disk directories beyond its ``num_ranks`` ranks, which would otherwise go
+        unused. They can exist because vLLM may not report how many engines share the sidecar, which makes ``num_ranks`` too low.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -451,9 +451,9 @@ class Sidecar:
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         if rank.rank or not (config.role or config.engine_url):
-            # Only the sidecar of an engine's first rank lists the engine in the directory. For any other rank, set the entry's
-            # ``sidecar`` field, which tells routers that this pool is not an instance of its own. They would otherwise wait for a
-            # worker to attach to it.
+            # Routers reach an engine through the sidecar of its first rank, so only that one lists the engine in the directory.
+            # For any other rank, set the entry's ``sidecar`` field, which marks the pool as part of such an engine. Routers would
+            # otherwise take it for a separate instance whose worker has yet to attach.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
         if url == NO_ENGINE_URL:

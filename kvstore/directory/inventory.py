@@ -28,8 +28,11 @@ _MAX_KEYS = 1024
 class Inventory:
     """Tracks which of a pool's keys the directory knows. A key stored and removed between two reports is never reported.
 
-    ``reported`` is the set in which to keep the reported keys. With a disk tier, pass ``DiskIndex.reported``. A full resync
-    clears that set, which makes the combined change feed of memory and disk (``Tiers``) list the disk's keys again.
+    ``reported`` is the set in which to keep the reported keys. If the pool has a disk tier, pass that tier's set,
+    ``DiskIndex.reported``, which takes only one byte for each key on disk.
+
+    When all keys must be reported again, the inventory clears that set. ``Tiers``, the object that reports which blocks enter and
+    leave memory and disk, notices the reset and lists every key on the disk again, so that those are reported too.
 
     Attributes:
         position: Journal position of the first pool change that has not been applied.

@@ -166,7 +166,9 @@ class RedisLink:
     async def _check_address(self) -> None:
         """Detect a Redis failover by writing a key on a new connection, and reconnect if the existing client cannot see the key.
 
-        Errors alone would not reveal the failover, because a former primary may go on accepting writes.
+        After a failover behind one address, new connections reach the new primary, whereas existing ones may still reach the
+        former primary, which lacks the key. Errors alone would not reveal that, because the former primary may go on accepting
+        writes.
         """
         keys = (f"{{kvferry}}:check:{secrets.token_hex(8)}",)
         # Ignore errors in this background check. The next real call reports a server that is down.
@@ -190,7 +192,8 @@ class RedisLink:
     def _reload_files(self) -> None:
         """Replace the client if a password or certificate file has changed, because redis-py caches their content.
 
-        Only a failed call triggers this. Established connections stay valid, and the server may not have the new secret yet.
+        This runs only after a call has failed, and not as soon as a file changes. Established connections keep working with the
+        old secret, whereas reconnecting early could fail because the server does not have the new one yet.
         """
         # Reading fails while the secret files are being replaced. The next failed call tries again.
         with contextlib.suppress(ValueError):
@@ -323,7 +326,11 @@ class _Sentinel(Sentinel):
 
 
 class _NoCommands:
-    """Replaces redis-py's command parser, which fails when the first node is down. EVAL lists its keys, so none is needed."""
+    """A no-op replacement for redis-py's command parser, whose initialization fails if the first Cluster node is down.
+
+    The parser finds a command's keys, so that redis-py can route it to the right node. EVAL lists its keys explicitly, so scripts
+    are routed without the parser.
+    """
 
     async def initialize(self, node: object = None) -> None:
         pass

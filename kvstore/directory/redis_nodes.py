@@ -44,8 +44,11 @@ _READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:n
 
 # This Lua prelude starts every script on node announcements, and removes the expired nodes. If the data has another format
 # version, it returns that version and changes nothing; no script returns an integer otherwise. A missing format key means version
-# 1. The sorted set `logged` is a second copy of the expiry times of the nodes that write to the change stream. With it, a node's
-# expiry is logged even if an earlier kvferry release has removed the node without logging that.
+# 1.
+#
+# Clients learn that a node has expired from an entry in the Redis stream `changes`. Scripts of earlier kvferry releases also
+# remove expired nodes, but write no such entry. So nodes of this release keep a second copy of their expiry times in the sorted
+# set `logged`, which those scripts leave alone, and from which this prelude can still write the entry.
 PRUNE = """
 local nodes, expiry, tags, tags_version, format_key, changes, logged = unpack(KEYS)
 local format = redis.call('GET', format_key)
@@ -70,8 +73,9 @@ end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
 """
-# This script registers or renews a node, and returns a true value if the node is new. Its first write is a deletion, so that
-# renewals work when Redis is out of memory: Redis always allows a deletion, and never rejects a script's later writes.
+# This script registers or renews a node, and returns a true value if the node is new. When Redis is out of memory, it checks only
+# a script's first write, and allows it if it is a deletion. So the script removes the node's expiry time before it sets the new
+# one, which lets nodes stay registered in a full Redis.
 ANNOUNCE = (
     PRUNE
     + """
@@ -89,8 +93,10 @@ return is_new and 'new'
 WITHDRAW = PRUNE + "forget(ARGV[1])"
 # This script tells a reader which nodes have changed. It takes the reader's cursor: the stream ID and the microseconds field of
 # the last change that it has seen. It returns the epoch (an ID that changes when Redis loses its data), the new cursor, whether
-# the list that follows has all nodes, and the nodes to read again. Its first ZREM removes nothing, but lets the script write when
-# Redis is out of memory, and makes it fail on a replica.
+# the list that follows has all nodes, and the nodes to read again.
+#
+# Its first ZREM removes nothing, and has two purposes. A Redis that is out of memory accepts all of a script's writes if the
+# first is a deletion. And a read-only replica rejects it, so the reader notices that it is not connected to the primary.
 _LIST_CHANGES = (
     PRUNE
     + """
@@ -134,9 +140,13 @@ return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1
 """
 )
 # This script returns the epoch (an ID that changes when Redis loses its data), and then each requested node's announcement, or
-# nil if it is not listed. Nodes of earlier kvferry releases do not log their changes, so those are detected by comparison with a
-# saved copy of the announcement. If the reader receives something other than that copy, the copy is invalidated. Otherwise the
-# reader would not notice if the announcement changed back.
+# nil if it is not listed.
+#
+# Clients read a node again only when a Redis stream says that it has changed. Nodes of earlier kvferry releases do not write to
+# that stream, so the script _LIST_CHANGES does it for them whenever an announcement differs from its copy in the Redis hash
+# `copies`. It would miss a change from A to B and back between two comparisons, and a client that had read B would keep B. So if
+# this script returns something other than the copy, it overwrites the copy with "outdated", which makes the next comparison log a
+# change.
 _READ = (
     PRUNE
     + """

@@ -37,12 +37,13 @@ _BUCKETS_PER_CLEANUP = 128
 _CLEANING_MS = 5_000
 
 # This script applies a node's removed and stored block keys to one partition of the directory. ARGV[1] is the ID (tag) of the
-# node's key set, and ARGV[4] concatenates the keys, the removed ones first. KEYS[1] maps each tag to its digest. KEYS[3] names
-# the tags that have a key list for later clean-up, because an earlier kvferry release leaves the list behind when it deletes a
-# tag from KEYS[1]. KEYS[4] holds the start of this tag's key list. Two more KEYS follow for each block: the hash that maps it to
-# its tags (bucket), and the hash into which the key list overflows (shard). When out of memory, Redis rejects a script's first
-# write if it may allocate, but accepts every write after a deletion. The script therefore probes for memory with HSET if it has
-# blocks to store, and then runs HDEL so that it cannot fail halfway.
+# node's key set, and ARGV[4] concatenates the keys, the removed ones first. KEYS[1] maps each tag to its digest. Each tag also
+# has a list of its keys, from which its entries are deleted after the node has left. KEYS[3] names the tags that have such a
+# list, so that the list can still be found if an earlier kvferry release, which ignores the lists, deletes the tag from KEYS[1].
+# KEYS[4] holds the start of this tag's key list. Two more KEYS follow for each block: the hash that maps it to its tags (bucket),
+# and the hash into which the key list overflows (shard). When out of memory, Redis rejects a script's first write if it may
+# allocate, but accepts every write after a deletion. The script therefore probes for memory with HSET if it has blocks to store,
+# and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
 local tag, removed, keys = ARGV[1], tonumber(ARGV[2]), ARGV[4]
 local digest = redis.call('HGET', KEYS[1], tag) or '0 0'

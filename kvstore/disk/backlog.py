@@ -20,8 +20,9 @@ __all__ = ["Backlog"]
 class Backlog:
     """A FIFO queue of the blocks to write to disk. Evicted blocks are dropped from it, so it never outgrows the pool.
 
-    The newest ``spared`` blocks are not written yet, which implements write-back caching. If ``find_parent`` is given, the queue
-    calls it to get the key of a block's predecessor in its prefix, and saves memory by not storing those keys.
+    The newest ``spared`` blocks are held back until newer ones follow. A write-back disk tier sets that number, so that it writes
+    a block only when the block is getting close to eviction from memory. If ``find_parent`` is given, the queue calls it to get
+    the key of a block's predecessor in its prefix, and saves memory by not storing those keys.
     """
 
     def __init__(self, spared: int = 0, find_parent: Callable[[BlockKey], BlockKey | None] | None = None) -> None:

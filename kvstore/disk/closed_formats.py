@@ -93,8 +93,10 @@ def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int)
     """Give new timestamps, from ``stamp`` on, to disk records that look erased but were written after the erase.
 
     After a downgrade, an earlier kvferry release writes small counters in place of timestamps, so its records seem older than any
-    erase. All records that were really erased had been removed by the time ``swept_at``, so those in an index file that was
-    modified later are valid.
+    erase and would be deleted after the next upgrade.
+
+    ``swept_at`` is a time by which the sidecar had removed all erased records from the disk. If an index file was modified after
+    that, its records that look erased must therefore be new, and only those get new timestamps.
     """
     if (lock := lock_for_sweep(directory)) is None:
         return

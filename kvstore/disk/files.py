@@ -112,8 +112,8 @@ class DiskFiles:
             raise
         try:
             self._prepare(make_header(description))
-            # Writes detect that one of these files was deleted by its link count falling to 0. Leave out files whose count is 0
-            # from the start, as it may be on FUSE.
+            # Writes detect that one of these files was deleted by its link count falling to 0. A FUSE file system may report 0
+            # from the start. Leave such files out of the check, or every write would fail.
             self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]
         except OSError:
             self.close()
@@ -233,9 +233,10 @@ class DiskFiles:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size = self.slots * self.slot_bytes
         index_size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
-        # Shrink the index file before the blocks file, and grow it afterwards. formats.py derives the slot size from the ratio of
-        # their sizes. In this order a crash can only make it seem too large, so truncating by it cuts off no block that should
-        # stay.
+        # Shrink the index file before the blocks file, and grow it afterwards. When another model needs the space, formats.py
+        # truncates these files, and computes the slot size as the size of the blocks file divided by the number of index records.
+        # With this order, a crash in between can only make that result too large, so the truncation never cuts off a block that
+        # should stay.
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))
         _reserve(self._content, size)
         os.ftruncate(self._content, size)

@@ -124,9 +124,12 @@ class _Inactive:
     def measure(cls, path: Path) -> _Inactive:
         """Measure the disk tier's files at ``path``: their number of slots, slot size and time of last use.
 
-        The slot size is derived from the sizes of the two files, because the header may hold only digests of the layout's values.
-        A resize shrinks ``index`` first and grows it last, so a crash can only make the slot size seem too large. Truncating by
-        that size cuts off no block that should stay.
+        The caller needs the slot size to truncate the files to fewer slots. The header may hold only digests of the layout's
+        values, so the slot size is computed as the size of the file ``blocks`` divided by the number of records in the file
+        ``index``.
+
+        A resize shrinks ``index`` first and grows it last, so a crash in between can only make the result too large. A truncation
+        then keeps too many bytes, but never cuts off a block that should stay.
         """
         try:
             index = (path / "index").stat()

@@ -268,7 +268,8 @@ class DiskIndex:
 
     def walk(self, keys: Iterable[BlockKey]) -> Iterator[BlockKey]:
         """Yield ``keys`` and their descendants on disk, each once and after its parent. The index may change meanwhile."""
-        # An engine's keys may form a cycle. A walk can enter a cycle only at a starting key, so only those need a check.
+        # Engines choose the keys, so parent links may form a cycle. Each block has only one parent, so the first key that this
+        # walk reaches twice must be one of the starting keys. Skipping those is enough to prevent an endless loop.
         firsts = dict.fromkeys(keys)
         stack = list(firsts)
         while stack:

@@ -19,8 +19,8 @@ __all__ = ["Lifetimes"]
 # disk it takes only the fraction _MAX_RATE, because neighboring blocks are reused together and add little information.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
-# The model that predicts block reuse learns from recent evictions from memory. It remembers this many times as many as the disk
-# has room for, but at least _MIN_WINDOW and at most _MAX_WINDOW sampled ones.
+# The model that predicts block reuse learns from a sample of recent evictions from memory. Its history covers enough evicted
+# blocks to fill the disk this many times, but holds at least _MIN_WINDOW and at most _MAX_WINDOW samples.
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
@@ -32,8 +32,9 @@ _MIN_FIT_INTERVAL = 128
 # disk has slots are converted to this many seconds.
 _MODEL_SECONDS_PER_DISK = 64.0
 _MAX_USES_PER_SLOT = 32
-# Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs when all
-# kinds of blocks are reused about equally.
+# The learned times for which the disk keeps each kind of block are multiplied by this factor. Blocks are evicted in order of last
+# use plus that time, so smaller times bring the order closer to LRU. That limits the hits lost to noisy estimates when all kinds
+# of blocks are in fact reused about equally.
 _SHRINKAGE = 0.5
 
 

@@ -25,7 +25,8 @@ def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], boo
         if not is_wanted():
             return
         older = index.slots.load(slots, rows).tolist()
-        # Erase the older records of duplicate keys. Otherwise a restart could bring back a block that was evicted.
+        # If a key has several records, erase the older ones from the file. An eviction removes only the newest, so the next
+        # restart would otherwise find an older one and bring the evicted block back.
         for first in range(0, len(older), _MAX_ERASED):
             files.forget([index.slots.read(slot) for slot in older[first : first + _MAX_ERASED]])
 

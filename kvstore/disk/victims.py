@@ -29,7 +29,8 @@ class Victims:
 
     Ordinary blocks go before retained ones, and those before pinned ones. Within each level, the block whose predicted lifetime
     ends first is chosen, or the least recently used one if the predictor ``lifetimes`` is None. A block that is also in memory
-    gets the maximum lifetime, because it would not be written to disk again when it leaves memory.
+    gets the maximum lifetime, because a block is written to disk only once while it is in memory. If the disk dropped it, it
+    would be lost altogether when it leaves memory.
 
     The disk index reports which slots are leaves, so no block is evicted before its children. ``limited`` lists the tenants that
     have a quota.

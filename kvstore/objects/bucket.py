@@ -4,7 +4,8 @@ A request is retried a few times. If it still fails or times out, its operation 
 that later requests do not wait for the same failure.
 
 Any request may first have to get a token from the identity provider, and cancelling it discards that work. Background requests
-therefore have a long timeout, and one lookup or read at a time keeps running after its caller has timed out or been cancelled.
+therefore have a long timeout, and one lookup or read at a time keeps running after its caller has timed out or been cancelled, so
+that later requests can use its token.
 """
 
 from __future__ import annotations

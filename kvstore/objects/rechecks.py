@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from kvferry.keys import BlockKey
 
-# Checks that objects still exist are rate-limited, because the provider bills each. A burst covers a prompt of 130,000 tokens in
-# blocks of 16.
+# The rate limit on checks that uploaded objects still exist, because the provider bills each check. The burst is large enough to
+# check all objects of a 130,000-token prompt, with 16 tokens per block, at once.
 _CHECKS_PER_SECOND = 10.0
 _MAX_BURST = 1024.0
 _MAX_WAITING = 1 << 16
@@ -32,7 +32,9 @@ class Rechecks:
     def record_upload(self) -> None:
         """Let one more check that an object still exists pass the rate limit, because an object was uploaded.
 
-        Objects that are found missing are uploaded again, so this keeps the limit from slowing the repair of a long prefix.
+        Checks that uploaded objects still exist are rate-limited, and an object that is found missing is uploaded again. Because
+        that upload pays for the next check, a long prefix whose objects have all expired is repaired as fast as it can be
+        uploaded.
         """
         self._allowance += 1
 

@@ -69,8 +69,9 @@ class BucketSearch:
     async def find_tail(self, boundary: BlockKey, num_blocks: int) -> list[str]:
         """Return the names of the objects with a hybrid model's window or state for the prefix that ends at ``boundary``.
 
-        They are in token order. The list is empty if the objects are too few to hold ``num_blocks`` blocks. They can hold more,
-        because vLLM stores a window or state together with the one for the previous boundary.
+        They are in token order. The list is empty if the objects are too few to hold ``num_blocks`` blocks. They can hold more
+        blocks than that, because vLLM also stores the window or state of the previous position at which the model can resume, and
+        both are uploaded together.
         """
         min_runs = -(-num_blocks // RUN_BLOCKS)
         num_runs = min_runs - 1

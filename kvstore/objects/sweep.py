@@ -98,12 +98,12 @@ class BucketSweep:
                 await run_each(visit, [found for found in page if _NAME.fullmatch(found.name)])
 
     async def _visit(self, found: ObjectInfo, clock_lead: int | None) -> None:
-        # The object's modification time bounds when its data was written. If that is before an erase, the object can be deleted
-        # without reading the timestamp inside it. The bound also applies if that timestamp is too late because the uploader's
-        # clock was ahead.
+        # Convert the object's modification time to the sidecars' clock, as an upper bound on when its data was written. If the
+        # bound is before an erase of all tenants, the object can be deleted unread. Otherwise the timestamp inside the object
+        # decides, but is capped at this bound, so that an object does not escape an erase because its uploader's clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        # An object whose name has no dot holds exactly RUN_BLOCKS blocks. For any other, the number of deleted blocks can be
-        # reported only by reading the records at the object's end.
+        # The erase reports how many blocks it deleted. An object whose name has no dot holds exactly RUN_BLOCKS blocks, so it may
+        # be deleted unread. Any other may hold fewer, so the records at its end must first be downloaded and counted.
         is_full_run = "." not in found.name
         if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)

@@ -33,10 +33,13 @@ _ENTRY = Struct("=5q")
 class Marks(NamedTuple):
     """The timestamps that describe how complete a sidecar's bounded log of puts or deletes is.
 
-    The three horizons give the newest entry that was overwritten in a full log: among all entries of this log, among those that
-    this sidecar made, and among those that any sidecar made and dropped from its own log. ``received`` is the newest change that
-    peers have sent, and changes up to ``missed`` may never have arrived. They are saved separately, because the remaining entries
-    do not imply them.
+    A full log overwrites its oldest entries. ``horizon`` is the newest timestamp that this log has overwritten, and
+    ``own_horizon`` the newest among the changes that this sidecar made itself. ``fleet_horizon`` is the highest ``own_horizon``
+    of any sidecar. ``received`` is the newest change that peers have sent, and peers' changes up to ``missed`` may never have
+    arrived.
+
+    The sidecar saves these timestamps in its state file, because it cannot recompute them from the log's remaining entries after
+    a restart.
     """
 
     horizon: int = 0

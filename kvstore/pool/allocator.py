@@ -303,9 +303,10 @@ class BlockPool:
         return self._table.find(keys)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
-        """Protect new blocks from eviction until a lower tier has had time to copy them.
+        """Protect new blocks from eviction until the disk or object tier has had time to copy them.
 
-        That tier starts to copy a block once ``num_held_back`` newer ones have been stored.
+        A write-back tier starts to copy a block only once ``num_held_back`` newer ones have been stored, so the protection is
+        extended to cover that delay.
         """
         self.policy.spare_latest(num_held_back + int((self._size - num_held_back) * _COPY_WINDOW_FRACTION))
 

@@ -161,8 +161,9 @@ class Cache:
             block.uses = max(block.uses, self._stored[child].uses)
             block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
-                # This block replaces the evicted parent of a pinned block, so it inherits that parent's pin. The pin must have
-                # been soft, because blocks with a hard pin are never evicted.
+                # This block has a pinned child but no pin, so it must be a recomputed copy of a pinned block that was evicted.
+                # Pin it again, because a pin covers all earlier blocks of its prefix. The pin must have been soft, because blocks
+                # with a hard pin are never evicted.
                 block.pin = Pin.SOFT
 
     def add_released(self, blocks: Collection[Block], now: float) -> None:

@@ -34,8 +34,9 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
         changes = Changes(table.tree.journal.position, (), is_snapshot=True)
         next_block = 0 if table.tree.stored else len(table.slots)
     events = list(changes.events)
-    # Fill the rest of the batch with the next part of the listing of all stored blocks. There is room only if the change log
-    # (journal) was read to its end, so the reader never gets an outdated event after a block's current state.
+    # If the reader is receiving a listing of all stored blocks, fill the rest of the batch with its next part. The listing shows
+    # the blocks' current state, so no older event from the change log (journal) may follow it. None can: the batch has room left
+    # only if all pending events are already in it.
     for _ in range(_MAX_SCANNED_BATCHES):
         if next_block >= len(table.slots) or len(events) >= max_events:
             break

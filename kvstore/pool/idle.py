@@ -39,7 +39,8 @@ def estimate_idle(pool: BlockPool, now: float) -> int:
 def evict_idle(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float) -> bool:
     """Evict ``blocks`` cold (idle) blocks whose keys are not in ``kept``, to make room for a replica of a hot prefix.
 
-    Returns False and evicts none unless the pool has :data:`ROOM` times as many idle blocks.
+    Returns False and evicts none unless the pool has :data:`ROOM` times as many idle blocks. That margin leaves room for the
+    pool's own requests.
     """
     kept = set(kept)
     return estimate_idle(pool, now) >= ROOM * blocks and pool.evict_matching(

@@ -16,8 +16,9 @@ from kvferry.kvstore.pool.key_map import create_key_map
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
-# The table that maps a block's key to its keys on the other ranks is pruned only above this many entries. Pruning drops the keys
-# that the pool does not store, so this leaves time for a block that was just looked up to be computed and stored.
+# The table that maps a block's key to its keys on the other ranks is pruned only above this many entries. An entry is added when
+# a block is looked up, which may be before it is computed, and pruning drops the oldest entries whose blocks are not stored. The
+# minimum size keeps a new entry from being dropped before its block is stored.
 _MIN_LINKS = 1 << 16
 # How many of the engine's own block hashes are remembered. They only serve to locate blocks in the GPU cache, so recent ones
 # suffice. This many cover 8 million tokens, in 21 MB.

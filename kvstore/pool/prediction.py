@@ -154,7 +154,8 @@ class HitPredictor:
     def _evict(self, num_latest: int, num_protected: float) -> None:
         """Evict from each simulated pool until it fits its size.
 
-        The ``num_latest`` newest keys are evicted last, because a real pool makes room before it stores.
+        The ``num_latest`` keys that were just added are evicted last. A real pool evicts before it stores new blocks, so they
+        cannot be its victims, whereas the simulation adds them first.
         """
         self._num_pending = 0
         rows = np.flatnonzero(self._levels < _ABSENT)

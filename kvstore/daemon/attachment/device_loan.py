@@ -123,8 +123,9 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        # A ``view`` is a set of a hybrid model's KV cache groups that the worker exports separately. Skip the layout check for
-        # it, because the pool stages such a model's KV as opaque bytes, so the pool's layout does not describe the model.
+        # Check that the GPU cache has the same KV shard as the pool, unless it is a ``view``: a set of a hybrid model's KV cache
+        # groups that the worker exports separately. The pool stages such a model's KV as opaque bytes, so its layout has nothing
+        # to compare the view with.
         if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()

@@ -49,7 +49,7 @@ class OpenSweep:
             await self._drop_dead(active)
             await self._zero_free_slots()
         # Pause disk writes while erased blocks are removed from the files of other models and layouts. A write to a full disk
-        # makes room by shrinking those same files.
+        # makes room by truncating those files, which must not happen while the removal reads and changes them.
         async with self._blocks.pause_writes():
             sweep = partial(sweep_formats, self._drives, self._files.paths, self._cutoffs, is_whole=self._is_whole)
             tally = await self._run_on_thread(sweep)

@@ -54,8 +54,9 @@ class FreeMemory:
             self._waiting_since = node.clock.now()
             await wait_for_tier(node.order, "memory", cutoffs)
             self._waiting_since = None
-            # Wait for the disk tier too. Some blocks in memory have their tenant recorded only on disk, so the disk tier evicts
-            # those.
+            # Before zeroing, wait for the disk tier to apply the erase too, because that can free more blocks in memory. Some
+            # restored blocks have their tenant recorded only on disk, so it is the disk tier that recognizes them as erased and
+            # evicts them from memory.
             await wait_for_tier(node.order, "disk", cutoffs)
             await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:

@@ -90,8 +90,9 @@ class BucketFloors:
     async def wait_for_start(self) -> None:
         """Wait briefly for the first attempt to read the bucket's list of erases. Call this before caching any blocks.
 
-        An erase covers all blocks in its scope that were cached before the sidecar learned of it. Learning of an old erase late
-        would therefore drop valid new blocks.
+        When a sidecar learns of an erase, it drops all blocks of that tenant or model that it has cached so far, because even a
+        new block may be a copy of erased data. If it read an old erase from the bucket only after it had begun caching, it would
+        drop valid blocks.
         """
         await wait_for_event(self._has_tried, max(0.0, self._started_at + _START_SECONDS - self._now()))
 

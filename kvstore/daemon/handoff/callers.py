@@ -145,7 +145,7 @@ class _Caller:
 def _is_sent_at_once(call: Call) -> bool:
     """Return whether a request asks for all of a rank's KV at once, instead of one of several segments.
 
-    Only then may its answer be held back for batching. A later segment could be waiting for staging memory that only this answer
-    frees.
+    Only then may the sidecar delay its answer to batch it with the other ranks' answers. With several segments, the receiver
+    frees a segment's staging memory only after it gets the answer, so a delay could stall a later segment that needs that memory.
     """
     return call.grant is not None and call.request.num_segments <= 1 and not call.request.is_probe

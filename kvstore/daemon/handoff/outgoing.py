@@ -61,7 +61,8 @@ class Deferred:
     def expect(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the timer that runs the deferred work, unless it is already running.
 
-        A caller that will add work soon can call this while the event loop is awake, which saves waking the loop later.
+        Starting the timer from another thread has to wake the event loop if it is asleep. A caller that will add work soon can
+        avoid that cost by calling this early, while the loop is awake anyway.
         """
         if not self._is_due:
             self._is_due = True
@@ -403,7 +404,8 @@ class OutgoingTransfers:
 def without_checksums(ticket: Ticket) -> Ticket:
     """Return a copy of the receiver's ``ticket`` that asks for no checksums, for a send from GPU memory.
 
-    Links from GPU memory declare in their handshake that they compute none.
+    The sidecar does not compute checksums of GPU memory. The receiver does not expect any either, because the sender declares
+    that in the handshake of each link that sends from GPU memory.
     """
     return replace(ticket, grant=replace(ticket.grant, checksum_every=0))
 

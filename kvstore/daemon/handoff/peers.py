@@ -54,8 +54,8 @@ class _Peer:
         # opened.
         self.relayed: dict[int, Callable[[], None]] = {}
         self.is_released = False
-        # Setting this retries the persistent connection to the peer at once. A request for a GPU-to-GPU transfer needs it,
-        # because the gRPC fallback cannot carry one.
+        # Setting this event ends the pause between attempts to open the persistent connection to the peer. It is set when a rank
+        # requests a GPU-to-GPU transfer, because the gRPC fallback cannot carry such a request.
         self.needs_channel = asyncio.Event()
         self.used_at = -math.inf
 

@@ -174,8 +174,8 @@ class _Ahead:
 def _group_by_sidecar(listing: Iterable[NodeInfo]) -> dict[str, frozenset[object]]:
     """Return the directory's pools that may take part in an engine's hand-offs, grouped by their sidecar's control address.
 
-    An entry that sets the field ``worker`` is skipped. A KV store's pool sets that field while it is in use, but an engine rank's
-    transfer pool does not.
+    KV store pools take no part in hand-offs, and are skipped. They are recognized by the field ``worker`` of their directory
+    entry, which a store pool sets while it is in use, and an engine rank's transfer pool does not.
     """
     found: dict[str, set[object]] = {}
     for node in listing:

@@ -30,12 +30,14 @@ CHECK_SECONDS = 10.0
 """The interval at which a digest of the pool's block keys is compared with the directory's, even if no block has changed."""
 
 _REPORT_SECONDS = 1.0
-# Without --directory, a sidecar uses an in-process directory, to which a disk with more slots than this is not reported. That
-# directory serves only the sidecar's other pools, and takes more memory per block than the disk index does.
+# Without --directory, a sidecar uses an in-process directory. If a pool's disk has more slots than this, the pool reports only
+# its blocks in memory to it. Listing the disk would take more memory than the disk's own index does, and would help only the same
+# sidecar's other pools.
 _MAX_SLOTS_IN_OWN_DIRECTORY = 1 << 18
 _MAX_BLOCKS_WITHOUT_READER = 1 << 16
-# After the directory loses its data, all sidecars report their blocks at once. Each then pauses for latency**2 /
-# _BUSY_LATENCY_SECONDS after a report, so that lookups and announcements never queue behind all of them.
+# After the directory loses its data, all sidecars report their blocks at once, and lookups and announcements could queue behind
+# those reports. So after a large report that took `latency` seconds, a sidecar pauses for latency**2 / _BUSY_LATENCY_SECONDS. The
+# pause is short while the directory responds quickly, and grows steeply as it becomes overloaded.
 _BUSY_LATENCY_SECONDS = 0.05
 _MIN_PACED_KEYS = 512
 _MIN_PAUSE_SECONDS = 0.001
@@ -129,14 +131,15 @@ class Reporter:
             return _REPORT_SECONDS
         if contents.has_work:
             contents.step()
-        # If this node had to register again, the directory may have lost its blocks, so check them now. Only the Redis directory
-        # counts such registrations.
+        # If this node had to register again, the directory may have lost its block keys. Send a report now, because the digest in
+        # the response reveals such a loss. Only the client of the Redis directory counts registrations, in ``num_joins``.
         if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:
             self._num_joins = num_joins
             self._check_at = now()
         is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_reported
-        # Unprocessed store and evict events make the next step run at once. Check for them before sending the report, so that
-        # events that occur while it is being sent wait for the normal interval.
+        # If store and evict events are still unprocessed, the next step runs without a pause. Check that before sending the
+        # report. A busy pool produces new events during every report, so checking afterwards would send reports back to back
+        # instead of batching them at the normal interval.
         is_behind = contents.has_work
         if is_due and now() >= self._report_at and not contents.is_in_doubt:
             await asyncio.sleep(0)
@@ -188,10 +191,10 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # The directory's digest of this pool's keys differs from the local one, so all keys will be reported again. Pause
-            # first if this report already started from scratch, or if another mismatch was recent: both suggest that the
-            # directory does not list this node yet. The second test is needed because an empty first report matches even for an
-            # unlisted node.
+            # The directory's digest of this pool's keys differs from the local one, so all keys will be reported again. But the
+            # directory ignores reports from a node that it does not list yet, and retrying at once would then loop. So pause if
+            # even a report that started from scratch has mismatched. Also pause after two mismatches in close succession, because
+            # the first report of each retry may be empty, and then matches although it was ignored.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

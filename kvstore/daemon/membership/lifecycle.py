@@ -13,8 +13,8 @@ __all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Lifecycle", "NodeEvent"]
 SETTLED_SECONDS = 1.5
 """How long a draining node must be idle before it stops.
 
-Routers poll the directory every 0.5 s and keep sending requests until they see the drain. Such a request becomes visible here one
-engine step later.
+Routers poll the directory every 0.5 s and keep sending requests until they see the drain. The sidecar learns of such a request
+only after the engine's next step. This wait covers both delays, so that the node does not stop with a request on its way.
 """
 
 

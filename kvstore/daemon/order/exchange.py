@@ -116,7 +116,8 @@ class Exchange:
     def was_frozen(self) -> bool:
         """Whether this process was paused, as by SIGSTOP, and has not caught up with its peers yet.
 
-        Only a pause that is long enough to miss a fleet-wide deletion of values (remove_all) counts.
+        Only a pause in which the sidecar's directory entry may have expired counts. A fleet-wide deletion of values (remove_all)
+        waits only for listed sidecars, so it may have finished without reaching this one.
         """
         return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
 
@@ -211,8 +212,9 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        # Advance the local clock to the peer's only now, after any local erases have been sent to that peer. The peer corrects
-        # their timestamps by the skew between the two clocks, and advancing earlier would hide that skew.
+        # Advance the local clock to the peer's only after the local erases have been sent to that peer. If the local clock was
+        # behind, their timestamps are too low to cover all of the peer's older data. The peer adds the skew that it sees in the
+        # clock reading sent with them, and would see none if the clock had already been advanced.
         order.clock.observe(update.clock)
         # Save the received erases to disk before responding. If this sidecar crashed and lost them, the sender might no longer be
         # running to send them again.

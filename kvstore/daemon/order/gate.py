@@ -297,8 +297,9 @@ class Gate:
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
         """Return whether an older version of the value with these ``keys`` may be on disk outside this pool's open files.
 
-        It could belong to another local pool, or be in files that no pool has open. The fixed-size log of puts cannot rule that
-        out, because it may have overwritten that version's entry.
+        Such a version could be on another local pool's disk, or in files that no pool has open. The caller must then save the new
+        put's record durably, or a crash could bring the old version back. Looking for the old version in the log of puts is not
+        enough, because that log has a fixed size and may have overwritten its entry.
         """
         for pool in self._order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
@@ -320,9 +321,10 @@ class Gate:
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A crash may have lost the records of puts up to ``lost_until``, so an older copy may have been replaced without a trace.
-        # The exception is a copy whose own put is still in the log: a put that replaces a logged one is synced to disk before it
-        # is acknowledged, so its record would have survived.
+        # A crash may have lost the records of puts up to ``lost_until``. Distrust a copy from before then, because one of those
+        # puts may have replaced it. But trust it if its own put is still in the log. The sidecar syncs a put's record to disk
+        # before acknowledging it if the log has an earlier put of that key, so the record of a replacement would have survived
+        # the crash.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage
@@ -332,7 +334,8 @@ class Gate:
         if disk is None or order.find_change(head):
             return False
         # The bounded logs of puts and deletes have no entry for this key, so only the local disk can show that a newer version
-        # exists. If the peer's copy has no timestamp, any copy on the disk may be newer.
+        # exists. Distrust the peer's copy if the disk may have one with a later timestamp, or any copy at all if the peer's has
+        # no timestamp.
         min_newer_stamp = stamp + 1 if stamp > UNKNOWN_STAMP else 0
         return disk.may_have(head, min_newer_stamp)
 

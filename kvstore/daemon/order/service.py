@@ -169,7 +169,8 @@ class OrderService:
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
         """Resend a deletion of all of a tenant's values (remove_all) to the peers in the directory that have not received it.
 
-        Keep trying until the directory entry of a crashed peer would have expired.
+        Keep trying for slightly longer than a directory entry lasts without renewal. A peer that has crashed drops out of the
+        directory in that time, so it is not reported as a problem.
 
         Return a message for each problem that remains.
         """
@@ -195,7 +196,8 @@ class OrderService:
 def _may_have_values(peer: Peer) -> bool:
     """Return whether the directory lists a pool of this peer that may be dedicated to clients' values instead of KV.
 
-    A store pool without a worker counts, because its entry does not say what it holds.
+    The directory entry of a store pool without an attached worker does not say what the pool holds, so such a pool is assumed to
+    hold values.
     """
     return any(
         info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools

@@ -129,8 +129,10 @@ class Order:
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
         """Return the record of which puts and deletes were never applied to a set of disk files, and create it if needed.
 
-        ``name`` identifies the set: one pool's files for one model and layout. If the sidecar's saved state is fully loaded and
-        has no record for them, they hold no timestamped values yet, so the new record starts as up to date.
+        ``name`` identifies the set: one pool's files for one model and layout. If the sidecar has loaded all of its saved state
+        and found no record for these files, it has never written a timestamped value to them. No earlier put or delete then needs
+        applying, so the new record starts as up to date. If some saved state is still unread, the record starts with nothing
+        applied.
         """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
@@ -235,10 +237,12 @@ class Order:
         """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # Normally the erase covers everything in its scope that was stored here until now, because a block that was just copied
-        # from another tier may hold older data. In two cases it covers only what was stored before it was issued. One is a
-        # client's remove_all, which deletes only values, and those carry the exact time of their put. The other is that a saved
-        # state file is still unread, because that file may show that this sidecar applied the erase long ago.
+        # Data in the erase's scope counts as erased if this sidecar stored it before ``cutoff``. That is normally the current
+        # time, because a block that was copied from another tier after the erase was issued may hold older data.
+        #
+        # In two cases the cutoff is the time at which the erase was issued. A client's remove_all deletes only values, and their
+        # copies keep the time of the original put. And while one of this sidecar's saved state files is unread, the erase may be
+        # one that it applied long ago, so a cutoff of now would discard all the valid data stored since.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

@@ -97,8 +97,8 @@ class RecentChanges:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
-        # Ignore a failed write, because the disks and peers still get the record. The error is logged when the state file in the
-        # same directory cannot be saved.
+        # Ignore a failed write, because the disks and peers still get the record of this put or delete. Nothing is logged here:
+        # the sidecar also saves its state file in this directory, and logs an error if that fails.
         except OSError:
             return
 
@@ -356,7 +356,8 @@ class Storage:
     def _measure_age(self, state: SavedState) -> int:
         """Return the age of a saved state in nanoseconds, by which the caller advances the saved clock.
 
-        The result allows for the host's time of day having been set back since.
+        The host's time of day may have been set back since the state was saved, so the age comes from the monotonic clock. After
+        a reboot only the time of day is available, and the result has a lower limit so that timestamps never go backwards.
         """
         if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
             return int((time.monotonic() - state.uptime) * SECOND)
@@ -369,9 +370,10 @@ class Storage:
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # Rewrite the state file each time that the ring buffer of puts or of deletes advances by a quarter. The file says up to
-        # which entry each disk is current. If that entry had been overwritten by the time of a restart, the disk would seem to
-        # have missed puts or deletes.
+        # The state file records up to which entry of the fixed-size logs of puts and deletes each disk has applied them. If that
+        # record were so old that the logs had since overwritten the entry, a restarted sidecar would conclude that the disk had
+        # missed changes, and distrust its values. To keep it recent, rewrite the file whenever a log advances by a quarter of its
+        # capacity.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps

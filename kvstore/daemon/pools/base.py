@@ -108,8 +108,8 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
         loop.call_soon_threadsafe(session.end, error)
 
     reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    # For an engine that allocates its own blocks, start the thread that reads reports of written pages only on first use. Only
-    # the connectors of earlier releases send such reports.
+    # If the engine allocates its own blocks, its connector reports written KV pages to this reader only if it is from an earlier
+    # kvferry release. So start the reader's thread only on first use, to avoid an idle thread with current connectors.
     reader.starts_on_use = worker.gives_blocks
     session = WorkerSession(number, worker, reader, loop.create_future())
     try:
@@ -386,8 +386,9 @@ class BasePool:
         self._loop = asyncio.get_running_loop()
         while True:
             self._new_deadline.clear()
-            # Other threads wake this task only for a deadline that is earlier than ``_next_sweep``. Set that to infinity during
-            # the pass, so that no deadline that is added meanwhile is missed.
+            # A thread that adds a deadline wakes this task only if the deadline is earlier than ``_next_sweep``. The pass below
+            # may not see a deadline that is added while it runs, so set ``_next_sweep`` to infinity meanwhile, which makes every
+            # new deadline wake the task again.
             self._next_sweep = math.inf
             seconds = store.expire(self.pushes.owners()) if (store := self.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)

@@ -41,11 +41,13 @@ _ABANDONED_SECONDS = 1.0
 class DeadlockDetector:
     """Detects allocation deadlocks between nodes that both prefill and decode, from how long an allocation keeps failing.
 
-    A *grant* reserves blocks for the KV that a peer will send. A node can hold a grant for a prefill that waits for blocks on
-    another node, which in turn holds a grant for a prefill waiting here. One grant is then revoked and its request retried. All
-    nodes preempt the request with the greater ID, so every cycle loses a member but never all of them (wound-wait; Rosenkrantz,
-    Stearns and Lewis, 1978). IDs do not reflect the order of an engine's own queue, so after a longer wait any grant may be
-    revoked.
+    A *grant* reserves blocks for the KV that a peer will send. Two nodes deadlock if each lacks the blocks for a prefill because
+    it has reserved them for the result of the other's prefill. To break that, a node revokes a grant, and the router retries the
+    grant's request.
+
+    A blocked request may not revoke the grant of a request with a lower ID. All nodes follow that rule, so they never abort all
+    requests of a cycle (wound-wait; Rosenkrantz, Stearns and Lewis, 1978). However, an engine does not order its queue by ID, so
+    the request that may revoke a grant can be stuck behind one that may not. After a longer wait, the IDs are therefore ignored.
     """
 
     def __init__(self) -> None:

@@ -45,8 +45,8 @@ class Members:
         self._engines: dict[str, _Engine] = {}
         self._shared: tuple[WorkerSession, Attached] | None = None
         self._joining = asyncio.Lock()
-        # Each engine that joins the pool gets a number. They start at random, so that a late call from before a restart of the
-        # sidecar cannot pass for a current engine's.
+        # Each engine that joins the pool gets a number, which its workers include in their calls. The numbers start at random, so
+        # that a delayed call from before a restart of the sidecar is not attributed to an engine that has joined since.
         self._numbers = count(1 + int(secrets.token_hex(4), 16))
         # Maps each engine that has left, but may still map the pool's memory, to the owners whose blocks cannot be reused until
         # it stops.

@@ -33,7 +33,7 @@ class StorePlacement:
         self._arrivals[request.local_rank].set()
         nodes = find_nodes(request.pci_address, is_shared=True)
         # Normally each rank's share of the pool is placed on the NUMA node of that rank's GPU. If several engines share the pool,
-        # each share is used by one GPU of every engine, so no node is best for it.
+        # each share is used by one GPU of every engine, so no node is best for it. The pool is then interleaved over all nodes.
         has_several_engines = request.num_store_ranks > request.tp_size
         if not own or has_several_engines or request.is_store_block_major:
             return nodes

@@ -170,7 +170,11 @@ class Store:
             return self._pool.extend(owner, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
-        """Cache blocks under ``keys``. With sliding windows nothing is cached, because hand-offs leave such blocks incomplete."""
+        """Publish the owner's written ``blocks`` in the prefix cache under ``keys``.
+
+        Nothing is cached if the layout has sliding-window layers. A hand-off omits those layers' pages outside the window, so a
+        later request could hit a block that lacks KV which it needs.
+        """
         with self._lock:
             self._ledger.require_adopted(owner)
             if any(self.layout.windows) or (self._void and self._is_void(owner)):

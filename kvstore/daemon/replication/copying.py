@@ -42,7 +42,8 @@ def name_copy(kind: str, node: CachePool, number: int) -> RequestId:
 def lease_prefix(node: CachePool, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> Iterator[int]:
     """Lease the cached prefix of ``keys`` for a remote read, and yield its length in blocks.
 
-    If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
+    If ``keys`` start in the middle of a prefix, the earlier blocks are leased too, and released last. The eviction policy then
+    sees them as more recently used, and does not evict them before the later blocks, which are useless without them.
     """
     if not node.gate.clear(keys, namespace) or not node.gate.may_lend(keys[0]):
         yield 0
@@ -126,9 +127,10 @@ async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
 
 
 async def _renew_lease(store: Store, owner: OwnerId) -> None:
-    """Renew a lease until cancelled.
+    """Keep renewing the lease that protects ``owner``'s blocks from eviction while a peer reads them, until cancelled.
 
-    If this process stalls, the lease expires and blocks that a peer is still reading are kept from reuse until that read ends.
+    If this process stalls, the lease may expire during the read. That is safe, because the pool does not reuse an expired lease's
+    blocks until the read has ended.
     """
     with contextlib.suppress(ProtocolError):
         while True:

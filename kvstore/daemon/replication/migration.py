@@ -132,7 +132,9 @@ class Migration:
                         refused[prompt[-1]] = self.why = str(error)
                     if len(refused) >= max_refused:
                         return False
-                if not prompts and refused:  # Only rejected prefixes are left. Forget the rejections, because they may fit later.
+                # Only prefixes for which the target node had no room are left. Give up on that node for now, but forget its
+                # rejections, so that a later attempt offers those prefixes again.
+                if not prompts and refused:
                     _, self.why = refused.popitem()
                     refused.clear()
                     return False

@@ -200,9 +200,9 @@ class PeerReader:
             # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
             if num_missing:
                 peer = stripe.peer
-                # ``saved`` is the prefill time per block that this read saves, from which the peer decides whether reading its
-                # disk is worthwhile. Send 0, which rules the disk out, unless the keys start at the prompt's first block: a
-                # restore from disk needs all preceding blocks.
+                # ``saved`` tells the peer how much prefill time each block saves here. The peer serves blocks from its disk only
+                # if reading them takes less than that. It can restore from disk only if it is given all keys from the prompt's
+                # first block on, so for any other range send 0, which limits it to the blocks in its memory.
                 saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)

@@ -61,7 +61,7 @@ from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, reque
 __all__ = ["CacheServices"]
 
 # The timeout of a read from a peer whose address the client has given. It is longer than that peer's own limit for serving a
-# read.
+# read, so that this side does not give up while the peer is still sending.
 _MAX_PULL_SECONDS = 15.0
 _ARENA_REGION = 0
 # The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
@@ -175,8 +175,8 @@ class CacheServices:
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
 
     async def _acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
-        # Check on each call that the sidecar allocates this pool's blocks. A late call can arrive after an engine that allocates
-        # them itself has replaced the caller.
+        # Reject this RPC if the attached engine allocates the pool's blocks itself, because the sidecar then does not know which
+        # are free. Check on every call: a delayed call from an earlier worker can arrive after such an engine has attached.
         self._node.require_allocator(engine=False)
         await self._prefetcher.make_room(request.keys, request.blocks)
         request = self._avoid_erased(request)
@@ -214,8 +214,9 @@ class CacheServices:
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
-    # The following handlers serve clients that copy already computed blocks into or out of the pool. Their durations are left out
-    # of the estimate of prefill time: copying is so fast that recomputing would always seem cheaper than reading from a peer.
+    # The following handlers serve clients that copy already computed blocks into or out of the pool. They do not update the
+    # sidecar's estimate of prefill time per block, from which it decides whether to fetch blocks or let the engine recompute
+    # them. Copying is so fast that, if it counted as prefill, fetching from a peer would never seem worthwhile.
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         """Serve Lease: restore and hold a cached prefix for reading.
@@ -249,8 +250,9 @@ class CacheServices:
                 await self._pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = Named(request.names, request.shard_salts) if request.names else None
-            # Normally the call waits if the pool lacks free blocks or a tier is slow. It misses instead for a hybrid model's
-            # sliding window or recurrent state (``request.after`` is set), which the engine would rather recompute.
+            # With ``waits``, the restorer keeps retrying if the pool lacks free blocks or a tier is slow. Turn that off for a
+            # read of a hybrid model's sliding window or recurrent state (``request.after`` is set), and report a miss: the engine
+            # would rather recompute those than wait.
             held = await self._restorer.acquire(
                 wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
             )
@@ -264,8 +266,9 @@ class CacheServices:
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            # A client replaced the value while this call was waiting. Return only the first block, which has the new header,
-            # because the other blocks were looked up from the old version's header.
+            # A client replaced the value while this call was waiting. The other blocks were looked up from the old version's
+            # header, so they do not belong to the new version. Return only the first block, whose new header tells the reader
+            # which blocks to request.
             return held.blocks[:1]
         return held.blocks
 
@@ -326,8 +329,9 @@ class CacheServices:
         async with _limit_wait():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
-            # A drive is out of service. Still save the record of the delete on the working drives, because a client that deletes
-            # a value in order to replace it ignores this error and stores the new version.
+            # A drive is out of service. Still save the record of the delete on the working drives. A client that deletes a value
+            # in order to replace it ignores this error and stores the new version, and the record keeps the old version from
+            # being served when the drive returns.
             except PeerUnavailableError:
                 if storage is not None:
                     await storage.save()
@@ -349,7 +353,7 @@ class CacheServices:
     async def _may_have_peers(self) -> bool:
         """Return whether another store pool may have blocks of this pool's model.
 
-        A pool without a worker counts, because its directory entry names no model.
+        The directory entry of a store pool without an attached worker names no model, so such a pool is assumed to have this one.
         """
         try:
             async with asyncio.timeout(_LIST_NODES_SECONDS):
@@ -490,9 +494,10 @@ class CacheServices:
 
 @asynccontextmanager
 async def _limit_wait() -> AsyncIterator[None]:
-    """Limit the wait for a removal of blocks, and raise OverloadedError so that the client retries.
+    """Raise OverloadedError if the removal of blocks within this context takes longer than RESTORE_SECONDS.
 
-    If the client's RPC timed out instead, that would end its session.
+    The client retries after that error. Without this limit its RPC could time out instead, which would end its session with the
+    sidecar.
     """
     try:
         async with asyncio.timeout(RESTORE_SECONDS):

@@ -120,9 +120,9 @@ class Catalog:
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
         """Return the keys of a hybrid model's sliding-window and recurrent-state blocks to evict with the KV blocks ``firsts``.
 
-        These are the blocks in memory that serve only prefixes which contain one of ``firsts``. They are not all descendants of
-        ``firsts`` in the prefix tree, because a window that overlaps a shorter prefix's window is linked under that shorter
-        prefix.
+        These are the blocks in memory that serve only prefixes which contain one of ``firsts``. Evicting the descendants of
+        ``firsts`` in the prefix tree would miss some of them, because a window that overlaps a shorter prefix's window is linked
+        under that shorter prefix.
         """
         tails = dict(self._pool.tree.tails) if firsts else {}
         boundaries = await self._select_descendants(firsts, list(tails))

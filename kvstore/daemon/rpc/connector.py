@@ -42,8 +42,9 @@ _DEFAULT_SECONDS = 30.0
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
-# These limits bound the history of hand-off results. A hand-off has one request for each rank and segment. A short history is
-# enough, because the router asks for the outcome as soon as a hand-off has ended.
+# These limits bound the history of hand-off results that routers can query. It has an entry for each request for KV, and a
+# hand-off makes one such request for each rank and segment of the prompt. A short history is enough, because the router asks for
+# the outcome as soon as a hand-off has ended.
 _MAX_REQUESTS = 16384
 _MAX_HANDOFFS = 4096
 _POLL_SECONDS = 0.01

@@ -164,9 +164,11 @@ class PoolServices:
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:
     """Return ``handlers`` with each call that starts a transfer delayed while ``is_busy()``, by about 0.1 s at most.
 
-    This makes weight transfers yield to KV. The transport's priorities cannot do that alone, because they apply within one link,
-    and each pool has its own links. Background priority is slow, with one small frame in flight, so a sidecar sends weights with
-    it only while it also moves KV.
+    The sidecar applies this to pools of model weights, so that their transfers yield to KV transfers. The transport's priorities
+    cannot do that alone, because they order traffic only within one link, and each pool has its own links.
+
+    If ``is_busy()`` is still true after the delay, the weights are sent at background priority. That allows only one small frame
+    in flight and is slow, so it is not used otherwise.
     """
 
     async def run(handler: rpc.Handler, request: object, call: rpc.Call) -> object:

@@ -165,7 +165,10 @@ class DiskTier:
         return self._drives.find_drive(path).run(partial(work, path))
 
     def wake(self) -> None:
-        """Look for new blocks to write to disk now. A burst of puts could otherwise evict them before the next poll."""
+        """Make the disk writer look for new blocks now, instead of at its next poll.
+
+        A burst of puts could otherwise evict blocks from memory before they have been written.
+        """
         self._wakeup.set()
 
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
@@ -306,9 +309,9 @@ class DiskTier:
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # The disk index is still loading, so retry the restore once the entry of the first missing block has been read.
-                # If the restore stops at that block again, the block is corrupt or an unread entry may hold a newer version of
-                # it. Then wait for the whole index.
+                # The disk index is still loading, so the first missing block may just not be indexed yet. Retry the restore once
+                # that block's entry has been loaded. If the retry stops at the same block, the block is corrupt, or was refused
+                # because the rest of the index may list a newer version. The next retry then waits for the whole index.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored

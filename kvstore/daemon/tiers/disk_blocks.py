@@ -47,7 +47,8 @@ __all__ = ["THREADS", "DiskBlocks", "IndexState"]
 
 log = logging.getLogger(__name__)
 
-# Fraction of the pool that may be dirty under write-back. The rest can be evicted at once without losing data.
+# With a write-back disk tier, the newest blocks, up to this fraction of the pool, are not written to disk yet. Older blocks are
+# written, so that the pool always has some that it can evict at once without losing them.
 _MAX_DIRTY_FRACTION = 0.75
 _MAX_UNSYNCED_ROOTS = 4096
 # A deletion yields to the event loop after this many blocks, which take a few milliseconds.
@@ -220,8 +221,8 @@ class DiskBlocks:
             return stored
         # Start after the blocks that are cached now, because other requests may have extended the prefix.
         first = held.cached_blocks
-        # Restore nothing, because blocks before the range to read have been evicted. That can happen if the caller has not leased
-        # them.
+        # Some of the first ``stored`` blocks have been evicted since the caller counted them, which can happen if it holds no
+        # lease on them. Blocks after that gap would be unusable, so restore nothing.
         if first < stored:
             return first
 
@@ -359,7 +360,8 @@ class DiskBlocks:
     def _note_removal(self, record: Record) -> None:
         if self._floors and self.state is IndexState.OPEN:
             self._floors.note_removal(record)
-        # Remember the removal of a prefix's or value's first block until it is synced, because a crash could undo it. That is not
+        # Until the index file is synced, a crash could undo the removal of a prefix's or value's first block, and bring a deleted
+        # value back. Remember the removal, so that the disk still counts as possibly having the block until then. That is not
         # needed while the index loads, because loading ends with a sync.
         if record.parent is None and self.state is IndexState.OPEN:
             self._unsynced.setdefault(record.key, []).append(record)
@@ -474,8 +476,8 @@ class DiskBlocks:
         written = [
             self.index.set_checksum(record, checksum)
             for record, checksum in zip(records, checksums, strict=True)
-            # Skip blocks that were dropped from the disk index during the write. Comparing slot numbers is enough to tell,
-            # because a slot cannot be reassigned while it is being written.
+            # Skip blocks that were dropped from the disk index during the write. A block that was dropped and then added again is
+            # skipped too: its old slot is locked until the write ends, so it must have a different slot now.
             if self.index.slots.find(record.key) == record.slot and self._has_arena()
         ]
         self._unwritten.difference_update(record.key for record in written)
@@ -514,7 +516,8 @@ class DiskBlocks:
         """
         evicted = set[BlockKey]()
         expired = set[BlockKey]()
-        # The blocks that left memory while they were being written. Their disk copies may hold another block's bytes.
+        # The blocks that were evicted from memory while they were being written to disk. Their memory may have been reused for
+        # other blocks during the copy, so their disk copies are discarded below.
         changed = set(self._unwritten if changes.is_snapshot else ())
         on_disk = set[BlockKey]()
         # ``find_class`` returns the eviction policy's classification of a block by its history of use. It changes nothing, so it

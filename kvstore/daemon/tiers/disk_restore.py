@@ -130,7 +130,8 @@ async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
     for the first, without a timeout.
     """
     last = asyncio.wrap_future(reads[-1])
-    # Keep asyncio from logging the last read's error. That error is raised when the read reaches the front of the queue.
+    # Retrieve any error from this wrapper future, or asyncio would log it as never retrieved. The error is not lost: the original
+    # future keeps it, and it is raised once that read is the first of ``reads``.
     last.add_done_callback(lambda _: last.cancelled() or last.exception())
     await asyncio.wait([last], timeout=GROUP_SECONDS)
     first = reads[0].result() if reads[0].done() else await asyncio.wrap_future(reads[0])

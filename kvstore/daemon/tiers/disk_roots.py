@@ -1,7 +1,8 @@
 """Knows which directories may have a *root*, a block without a parent, even while they are out of service.
 
 The first block of a value that a client has stored is a root. If a disk directory kept that block while the value was replaced,
-it would serve the old value when it returns, perhaps to a later sidecar.
+it would serve the old value when it returns, perhaps to a later sidecar. So before a pool replaces a value, it asks this module
+which directories may have the old root, and removes it from them.
 """
 
 from __future__ import annotations

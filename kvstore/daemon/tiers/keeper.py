@@ -66,8 +66,9 @@ class Keeper:
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
         self._wakeup = asyncio.Event()
-        # Lets callers wait until the file of pinned prefixes is current. Each update replaces this event when it starts and sets
-        # the old one when it ends, so an update that was already running wakes no new waiter.
+        # Callers wait on this event until the file of pinned prefixes includes their changes. An update of the file that is
+        # already running may lack those changes, and must not wake them. So each update takes the current event when it starts,
+        # leaves a new one here for later callers, and sets the one that it took when it ends.
         self._synced = asyncio.Event()
         self._has_failed = False
 

@@ -74,8 +74,8 @@ _READ_SECONDS = 2.0
 # One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
 _MAX_READ_AT_ONCE = 16
 _MAX_READ_BYTES = 128 << 20
-# These limits on the number and bytes of downloads in flight apply to all of a pool's restores together. Each restore may still
-# read one object at a time.
+# These limits on the number and bytes of downloads in flight apply to all of a pool's restores together. Even when they are
+# reached, each restore may keep one download in flight, so that none is starved.
 _MAX_TOTAL_READS = 256
 _MAX_TOTAL_READ_BYTES = 256 << 20
 _MAX_INTERRUPTED = 1024
@@ -148,7 +148,8 @@ class ObjectTier:
         self._threads = OwnThreads()
         self._thread_slots = asyncio.Semaphore(_THREADS)
         self._pool: _Pool | None = None
-        # The block keys at which restores from the bucket ran out of time. A retry from such a key is expected to get further.
+        # The block keys at which restores from the bucket ran out of time. The bucket may well have those blocks, so a client
+        # that is willing to wait gets another restore from there instead of a miss.
         self._interrupted: dict[BlockKey, None] = {}
         self._timed_out_at = -math.inf
         self._numbers = count(1)
@@ -460,8 +461,8 @@ class ObjectTier:
     async def _write_all(self, pool: _Pool, objects: dict[str, Run]) -> bool:
         """Upload all of ``objects``, and return whether that worked.
 
-        Existing ones are overwritten, because another sidecar may have divided the same sliding window or recurrent state into
-        objects differently.
+        Objects that already exist are overwritten. Another sidecar may have divided the same sliding window or recurrent state
+        into objects differently, so a mix of its objects and these might not cover all blocks.
         """
         for name, run in objects.items():
             if not await self._write(pool, run, name):
@@ -517,8 +518,9 @@ class ObjectTier:
         tenant = hash_tenant(max(block.namespace for block in blocks))
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
-        # Date the object by its oldest block, but no earlier than the last erase that applies to it. These blocks are valid, and
-        # a rounding error in their age could otherwise make the object count as erased.
+        # An erase deletes the objects whose timestamp is before its own. Give this object the time at which its oldest block was
+        # stored, but no less than that of the latest erase of its tenant or model. These blocks are known not to be erased, and a
+        # rounding error in their age could otherwise date them before that erase.
         return Origin(tenant, max(stamp - int(age * SECOND), self._find_floor(pool, tenant)))
 
     def _find_floor(self, pool: _Pool, tenant: int) -> int:
@@ -555,8 +557,9 @@ class ObjectTier:
                     yield pool.slots.over(download.memory[places.start * size :]), len(places)
                     first += len(places)
                     await asyncio.sleep(0)  # Let other tasks run.
-            # After a corrupt object, read the prefix's remaining objects too, which deletes any other corrupt ones. Uploads skip
-            # objects that exist, so only then does storing the prefix once repair all of it.
+            # If an object was corrupt, still download the prefix's remaining objects, because each download verifies its object
+            # and deletes it if it is corrupt. The engine will recompute these blocks, but the uploader skips objects that exist,
+            # so it would not replace a corrupt one that was left in the bucket.
             while (runs or reading) and pool.damaged > num_damaged and self._clock.now() < deadline:
                 await read_next()
         finally:

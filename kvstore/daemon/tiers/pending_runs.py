@@ -61,8 +61,9 @@ class PendingRuns:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:
                 await asyncio.sleep(0)
-        # Queue new sliding windows and recurrent states only after the pool's events. Otherwise an earlier eviction of the same
-        # keys would remove them from the queue.
+        # Queue new sliding windows and recurrent states only after the loop above has applied all of the pool's pending events.
+        # Those may include an eviction of the same keys from before they were stored again, which would wrongly cancel the new
+        # upload.
         while self._new_tails:
             tail = self._new_tails.popleft()
             self._tails[tail.keys[-1]] = tail
@@ -150,9 +151,10 @@ class PendingRuns:
             return not self.is_tail(key)
         if self._has_batches:
             return key not in pool.num_children
-        # An uploaded object also ends at the last block of a prefix for which a hybrid model's sliding window or recurrent state
-        # is cached. Queueing the window or state normally queues that object, but the prefix's blocks may be cached only
-        # afterwards.
+        # Normally only full groups of RUN_BLOCKS blocks are uploaded. But a hybrid model can resume only at a block for which its
+        # sliding window or recurrent state is stored, and needs all blocks up to there, so a shorter group that ends at such a
+        # block is uploaded too. add_tail() queues that group if it is already cached. This check covers blocks that are cached
+        # later than the window or state.
         return self._has_tails and key in pool.tree.tails
 
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
@@ -204,8 +206,9 @@ class PendingRuns:
         while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        # ``num_blocks`` was derived from the last block's index in the batch in which SGLang stored it. If that batch overlapped
-        # an earlier one, its blocks are linked to the earlier batch's, and may have fewer ancestors than the index implies. So
-        # the upload is also complete if the walk has reached a block without a parent.
+        # The loop collected the upload's blocks by following parent links back from the last one. It expected ``num_blocks`` of
+        # them, judging by the last block's index in the batch in which SGLang stored it. But if that batch overlapped an earlier
+        # one, the links lead into the earlier batch, and can end sooner. So with SGLang, also accept fewer blocks if the loop
+        # stopped at a block without a parent, and not at an evicted block.
         is_whole = len(run) == num_blocks or (self._has_batches and key is None)
         return tuple(reversed(run)) if is_whole else None

@@ -114,8 +114,9 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        # This is the pool's count of failed allocations when the restore began. If the count has risen at the end, a caller that
-        # set ``waits`` is told to retry. Starting at -1 has the same effect if the call times out before its restore begins.
+        # The pool's count of failed allocations at the start of the latest restore. If the count rises, blocks may have been
+        # missed only for lack of room, so a caller that set ``waits`` is told to retry. Any count exceeds the initial -1, so that
+        # caller also retries if this call times out before a restore has begun.
         num_refusals = -1
         try:
             with contextlib.suppress(TimeoutError):
@@ -193,8 +194,9 @@ class Restorer:
                     stored = self._hold(lease, keys)
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
-            # Report the restore as complete only if it tried all sources. If it skipped peers or the bucket, the requests that
-            # wait for it must try those themselves.
+            # Other requests for the same blocks wait on ``done`` instead of repeating this restore. Resolve it only if all
+            # sources were tried. If peers or the bucket were skipped, it is cancelled below, which tells those requests to run
+            # their own restores.
             if not (request.skip_peer_fetch or skip_objects):
                 done.set_result(None)
             return stored

@@ -209,8 +209,8 @@ async def fill(
     except OutOfBlocksError:
         return range(stored, stored)
     first = done = held.cached_blocks
-    # Restore nothing, because blocks before the range to read have been evicted. That can happen if the caller has not leased
-    # them.
+    # Some of the first ``stored`` blocks have been evicted since the caller counted them, which can happen if it holds no lease
+    # on them. Blocks after that gap would be unusable, so restore nothing.
     if done < stored:
         return range(done, done)
     came(len(held.blocks), done)

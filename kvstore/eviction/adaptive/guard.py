@@ -14,13 +14,14 @@ _EPOCHS_PER_POOL = 64
 # back to LRU while it exceeds _MAX_DEBT. It never drops below -_MAX_CREDIT, so past gains cannot delay that for long.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
-# The number of hits by which the learned policy lags behind LRU is reduced by these amounts for each LRU hit and for each block
-# that a request releases. After a fallback to LRU, the learned policy is thus eventually tried again.
+# The pool falls back to LRU while the learned policy's hits lag too far behind those of a simulated LRU cache. During the
+# fallback both get the same hits, so the lag would never shrink. It is therefore reduced by these amounts for each LRU hit and
+# for each block that a request releases, so that the learned policy is eventually tried again.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
-# If clients do not store a block again after missing it, one wrong eviction loses all later hits on it, and falling back to LRU
-# would come too late. So the pool evicts in LRU order until some evicted block has been stored again (replaced). It also does so
-# while missed blocks outnumber twice the replaced ones by more than this fraction of the pool.
+# Evicting by predicted reuse is safe only if clients store a block again after missing it. If they do not, one wrong eviction
+# loses all later hits on that block. So the pool evicts in LRU order until it has seen some evicted block stored again. It
+# returns to LRU order while (missed blocks - 2 * blocks stored again) exceeds this fraction of the pool's size.
 _MAX_UNREPLACED = 0.25
 
 

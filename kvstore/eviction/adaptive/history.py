@@ -52,15 +52,17 @@ _MAX_AVERAGED_PAUSES = 8
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
-# Pools of at least this many blocks spread each fit of the reuse model over several evictions. In so large a pool, only a small
-# share of the blocks is evicted by outdated estimates meanwhile.
+# Pools of at least this many blocks split each refit of the model that predicts reuse into steps, so that no single eviction
+# waits for all of it. Evictions use the old predictions until the last step, which in so large a pool affects only a small share
+# of the blocks.
 _MIN_GRADUAL_BLOCKS = 1 << 17
 # After the latest sign that a pool stores client values (multi-block byte strings that are useless unless whole), the policy
 # keeps assuming so for at least this many uses of prefixes.
 _MIN_VALUE_VISITS = 4096
-# A client that reads a value (a byte string that spans several blocks) first asks for its first block alone, unlike a KV lookup.
-# After this many cache misses of that form, each within _MAX_SIGN_GAP uses of the cache of the previous one, the eviction policy
-# assumes that the pool stores values.
+# The eviction policy infers that a pool stores values (clients' byte strings that span several blocks) from how they are read: a
+# client first asks for a value's first block alone, whereas a KV lookup asks for a whole prefix. It takes this many such reads
+# that miss the cache, each within _MAX_SIGN_GAP uses of the cache of the previous one. The policy then evicts each value as a
+# whole.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 

@@ -34,7 +34,8 @@ _SPARED_VALUE = 1e3
 class Adaptive(Policy):
     """The eviction policy that learns when prefixes are reused, for a pool of ``blocks`` blocks.
 
-    The native core keeps the eviction order, or else :class:`Runs` does.
+    This class predicts the reuse of blocks. If the pool keeps its blocks in kvferry's C++ extension, the extension orders them
+    for eviction by those predictions. Otherwise the pure-Python class :class:`Runs` orders them.
     """
 
     class_shape = SHAPE
