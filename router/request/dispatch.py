@@ -46,8 +46,9 @@ T = TypeVar("T")
 # A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
 # is left to finish.
 _LOST_SECONDS = 2.0
-# A finished run stores this placeholder in place of its request and attempt. Those refer back to the run, and the reference cycle
-# would keep their large bodies in memory until the garbage collector runs.
+# When a request ends, its Run object overwrites its references to the backend's request and attempt objects with this
+# placeholder. Those objects refer back to the Run, and the cycle would keep their large bodies in memory until the garbage
+# collector runs.
 _ENDED: Any = None
 # Events that only start the next step. They carry no output, so they skip admission and progress bookkeeping.
 _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
@@ -453,8 +454,8 @@ class Run(Generic[T]):
                 except KvferryError as error:
                     if move := self.find_hold():
                         move.has_lost_source = True
-                    # If this step ran on the instance that the request is leaving, wait for the move to end. The failure matters
-                    # only if the move fails too.
+                    # If the request is migrating away from the instance on which this step failed, wait for the migration to end.
+                    # If the new instance takes over, this task is cancelled and the error is never reported.
                     await self._wait_while_held()
                     if part is Part.CHOICE or self._end:
                         raise error from None

@@ -93,8 +93,9 @@ class Feedback:
 
     def _note_report(self, report: HandoffReport | None) -> None:
         if self.flight and report:
-            # Report the longer of the KV transfer's two durations. transfer_seconds omits waits for a bandwidth limit, whereas
-            # tail_seconds, the time from the end of prefill to the end of the transfer, includes them.
+            # Give the scheduler the longer of two measures of the KV transfer's time, because each can be too short.
+            # transfer_seconds omits waits for a bandwidth limit. tail_seconds includes those, but counts only from the end of the
+            # prefill to the end of the transfer.
             seconds = max(report.transfer_seconds, report.tail_seconds)
             self.flight.transfer_done(self._now(), report.tokens, report.bytes, seconds, report.tail_seconds)
 

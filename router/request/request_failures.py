@@ -66,9 +66,10 @@ class RequestFailures:
     def find_avoided(self, demand: Demand | None = None) -> Failures:
         """Return the instances and prefill/decode pairs that the request's next attempt must avoid, or should avoid if it can.
 
-        An interrupted stream must resume on the same model weights, but the router's view of an instance's weights may be out of
-        date. Some instances verify the weights themselves when they get the stream. If such an instance seems to have other
-        weights, it is excluded only while a better one can serve the request, which ``demand`` describes.
+        An interrupted stream must resume on the same model weights, so instances that report other weights are normally excluded.
+        But such a report may be out of date, and some instances verify their weights themselves when they get the stream, so
+        trying them is safe. Those are excluded only if another instance can serve the request. ``demand`` says what the request
+        needs from an instance.
         """
         failures = self._failures
         failures.excluded = set()

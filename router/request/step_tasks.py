@@ -70,9 +70,10 @@ class StepTasks:
         return self._held is not None and self._held is asyncio.current_task()
 
     def hold(self) -> None:
-        """Set the running decode task aside without cancelling it, so that a move can start another on the target instance.
+        """Set the running decode task aside without cancelling it, so that the request can start one on another instance.
 
-        The task that is set aside must not finish before :meth:`restore_held` makes it current again.
+        If that migration fails, :meth:`restore_held` makes the old task current again. The old task must wait instead of
+        finishing until then, because the final events of a task that is not current are dropped.
         """
         self._held = self._tasks.pop(Part.DECODE)
 

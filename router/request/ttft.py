@@ -97,8 +97,9 @@ def _list_boundaries(
         prefilled = min(prefill.end, first_token_at) - tail
     else:
         prefilled = min(prefill.end, first_token_at - tail)
-    # Estimate when the KV transfer ended, because the sidecar reports only durations. It cannot have started before the decode
-    # instance had tokenized the prompt.
+    # Estimate when the KV transfer ended, because the sidecar reports only durations. It ended ``tail`` seconds after the
+    # prefill. But it also took ``busy`` seconds, and could not start before the decode instance had tokenized the prompt, so use
+    # the later of the two results.
     transferred = max(prefilled + tail, decode_ready + busy)
     return [
         *boundaries,
