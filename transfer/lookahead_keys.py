@@ -1,8 +1,8 @@
 """Block keys for engines whose KV depends on later tokens, as with EAGLE. Stored data depends on their derivation. Pure (no I/O).
 
-An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. The
-prompt's first ``lookahead`` tokens go into the seed of the chained block hash, and the remaining tokens are divided into blocks
-and hashed.
+An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. To
+achieve that, the prompt's first ``lookahead`` tokens go into the seed of the chained block hash, and only the rest is divided
+into blocks. Each hashed block thus ends ``lookahead`` tokens after the KV block whose key it yields.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -
 
 
 def join_salt(weights: str, lookahead: int) -> str:
-    """Encode the weights' identity and the number of lookahead tokens as the ``key_salt`` that is announced to routers.
+    """Return the ``key_salt`` string that an engine announces so that routers can derive its block keys.
 
-    Both share that existing field, because sidecars of earlier releases also forward it to routers.
+    It encodes the identity of the ``weights``, and the number of later tokens on which a draft model's KV depends
+    (``lookahead``). That number has no field of its own, because sidecars of earlier releases would not forward a new field to
+    routers.
     """
     return f"lookahead {lookahead};{weights}" if lookahead else weights
 

@@ -114,8 +114,9 @@ def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
 def shorten_prefix(blocks: Sequence[BlockId], num_cached: int) -> Sequence[BlockId]:
     """Return the first ``num_cached`` entries of a block table, or only one of them if they are all the same.
 
-    When a prompt is received in segments, each segment's table repeats one placeholder ID for thousands of earlier blocks. This
-    lets the caller validate that ID only once.
+    This saves the caller from validating one block ID thousands of times. Such tables occur when a long prompt is received in
+    several transfers: each transfer's table starts at token 0, and repeats a placeholder ID for the blocks that have already
+    arrived.
     """
     if 1 < num_cached <= len(blocks) and (placeholder := blocks[0]) == blocks[num_cached - 1]:
         is_repeated = blocks.count(placeholder) - blocks[num_cached:].count(placeholder) == num_cached

@@ -131,8 +131,9 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        # Do not merge the arrival events of consecutive writes if the model has sliding windows or layers of unequal size. The
-        # expected size of the merged write could then differ from the sum of its parts, and fail the receiver's size check.
+        # The receiver checks each write's byte count against the layers and tokens that it claims to hold, and may merge
+        # consecutive writes to check them as one. Do not merge if the model has sliding windows or layers of unequal size. Bytes
+        # are then not proportional to layers times tokens, so valid writes could fail the check once merged.
         self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard

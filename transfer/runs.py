@@ -122,8 +122,10 @@ class Pools:
     def _compute_pattern(self, layers: int, tokens: int) -> _Pattern:
         """Compute the contiguous byte ranges of ``layers`` layers and ``tokens`` tokens within one block.
 
-        An axis extends the run if its stride equals the current run length in every pool. Axes are visited innermost first in the
-        last pool's order, so once an axis is not contiguous, no outer axis can be.
+        The aim is few, long ranges. A range starts as one head's values for one token, and the axes are visited from the
+        innermost outwards, in the last pool's order. If an axis's stride equals the range's length in every pool, its elements
+        are adjacent and merge into one longer range. Otherwise each index of that axis, and of all axes outside it, needs a
+        separate range.
         """
         counts = self._counts(layers) | {Axis.TOKEN: tokens}
         length = self.layouts[-1].row_bytes
@@ -320,8 +322,9 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
     pattern_ids = np.searchsorted(list(boxes), tokens)
     repeats = np.array(sizes)[pattern_ids]
     ends = np.cumsum(repeats)
-    # Token ranges of different lengths have different tables of relative byte offsets. The tables are concatenated below, and
-    # `index` selects the entry for each output byte range, which avoids a Python loop over the token ranges.
+    # Each piece (a token range within one block) expands to several byte ranges, whose relative offsets come from a table for its
+    # token count. To expand all pieces without a Python loop, the tables are concatenated below, and `index` gives each resulting
+    # byte range's position in that concatenation.
     index = np.arange(ends[-1]) + np.repeat((np.cumsum(sizes) - sizes)[pattern_ids] - ends + repeats, repeats)
     placed = []
     for side, origin in enumerate(origins):

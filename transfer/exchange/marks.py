@@ -1,10 +1,11 @@
 """A shared file in which a prefill rank marks the prompts whose KV its sidecar must no longer send.
 
 A frozen sidecar can wake up and send memory that the rank has reused. The sidecar therefore checks the prompt's mark after it has
-sent the last byte, and before it confirms the transfer.
+sent the last byte. If the prompt is marked, it fails the transfer instead of confirming it, so the receiver discards the data.
 
-Each prompt has an integer key, which selects an entry of the file. The prompt counts as revoked if that entry is at least its
-key. Two prompts that share an entry can thus cause a needless revocation, but never a missed one.
+The file is an array of integers. To revoke a prompt, the rank raises the entry at ``key % length`` to the prompt's integer key. A
+prompt counts as revoked if its entry is at least its key. Entries never decrease, so two prompts that share one can cause a
+needless revocation, but never a missed one.
 """
 
 from __future__ import annotations

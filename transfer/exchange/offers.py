@@ -66,8 +66,9 @@ from kvferry.types import BlockId, DevicePath, Incarnation, NodeAddress, NodeId,
 __all__ = ["OfferTable"]
 
 _MAX_SENDS = 4096
-# Decode ranks can have computed KV kept for at most this many times keep_seconds. Two instances that prefill for each other can
-# both run out of blocks, and only the expiry of that KV breaks the deadlock.
+# A prefill rank keeps computed KV for keep_seconds, and decode ranks can renew that lease up to this multiple of it in total. The
+# limit breaks a deadlock: two instances that prefill for each other can fill their caches with KV that the other has no room to
+# receive, and would renew each other's leases forever.
 _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
 # Each served request adds its fraction of the prompt's KV to a total. The hand-off is complete once that total reaches this
@@ -409,8 +410,9 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # Record that a decode rank depends on this KV, so that preempting the prefill ends the hand-off for good. That includes a
-        # request that only asks for progress (WATCH), because the decode rank then reserves host memory for the blocks.
+        # Record that a decode rank is waiting for this KV. If the prefill is preempted from now on, the hand-off fails for good
+        # instead of restarting with the prefill. A request that only asks for progress (WATCH) counts too, because the decode
+        # rank reserves host memory for the blocks that are reported to it.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -508,8 +510,9 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
-        # A decode rank with a different KV sharding sets num_blocks to 0, and follows the prefill's progress in tokens instead of
-        # blocks. Send it the number of computed tokens before the final response, even if the prefill has already ended.
+        # A request with num_blocks == 0 comes from a decode rank that shards its KV differently. That rank cannot use block
+        # counts, so tell it how many tokens are computed, which lets it request their KV. The final response lacks that number,
+        # so this progress message is sent even if the prefill has already ended.
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._commands.append(Respond(send.call, Answer(promised=send.promised)))
@@ -725,9 +728,9 @@ class OfferTable:
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # A GPU-to-GPU request for one of several KV cache groups does not count toward the served fraction at which the prompt's
-        # KV is freed. The decode rank ends such a hand-off later, by requesting the remaining KV through host memory or by
-        # sending FINISH.
+        # Each served request adds its share of the prompt to a total, and the KV is freed when the total reaches 1. A GPU-to-GPU
+        # request for one of several KV cache groups adds nothing, because the decode rank may still need other groups. That rank
+        # completes the total later, by requesting the remaining KV through host memory or by sending FINISH.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata

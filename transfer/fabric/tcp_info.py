@@ -1,6 +1,7 @@
-"""Reads TCP_INFO from connections whose descriptors belong to the native core.
+"""Reads the kernel's TCP_INFO statistics for the connections that kvferry's C++ data plane (the native core) owns.
 
-A duplicate descriptor would keep a closed connection open, so sockets are found by inode in /proc/self/fd and never owned.
+This module keeps no descriptor of its own for them, because that would keep a connection open after the core has closed it. It
+remembers each socket's inode instead, and looks up the core's descriptor in /proc/self/fd when it takes a sample.
 """
 
 from __future__ import annotations

@@ -218,10 +218,11 @@ def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequen
 
 
 def _is_retransmission(checksums: Sequence[int], received: tuple[int, ...]) -> bool:
-    """Return whether ``checksums`` repeats a full message of MAX_CHECKSUMS values that is already in ``received``.
+    """Return whether the message ``checksums`` is a resent copy of one whose values are already in ``received``.
 
-    Only a sender's last message can be shorter. Two different messages never have equal checksums, because KV values depend on
-    token position.
+    These messages carry no position, so they are compared by content. Different blocks of a prompt have different checksums,
+    because KV values depend on token position. Only full messages of MAX_CHECKSUMS values are compared: a shorter one is the
+    sender's last, and the caller ignores whatever follows it.
     """
     starts = range(0, len(received), MAX_CHECKSUMS)
     return len(checksums) == MAX_CHECKSUMS and any(received[i : i + MAX_CHECKSUMS] == tuple(checksums) for i in starts)

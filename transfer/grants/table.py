@@ -154,8 +154,8 @@ class GrantTable:
     def find_usable_end(self, grant: GrantId) -> int:
         """Return the token index up to which the receiver may already copy KV out of an unfinished, unverified transfer.
 
-        The result is 0 if it may copy nothing. That is always so if every block is checksummed, because full verification must
-        also detect a page that changes after it has arrived.
+        The result is 0 if it may copy nothing. That is always so under full verification, which hashes every block at the end of
+        the transfer. A page could change between an early copy and that check, so the check would not vouch for the copied bytes.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED or entry.grant.checksum_every == 1:

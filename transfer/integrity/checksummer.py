@@ -166,7 +166,8 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        # Describes the transfer's tokens and blocks. Leading tokens are cut off it when their hashing starts early.
+        # The tokens and destination blocks that remain to be hashed. When leading tokens are ready early, advance_tokens() gives
+        # them a hasher of their own and removes them from here, so that they are not hashed twice.
         self._grant = grant
         # One hasher for each range of tokens whose hashing has started before the rest of the prompt was ready.
         self._parts: list[native.Hasher] = []
@@ -298,7 +299,8 @@ def _narrow(grant: Grant, first_token: int, end_token: int) -> Grant:
 def begin_checksums(checks: Checks | None, pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> RunningChecksums | None:
     """Return an object that hashes a hand-off's pages as they become ready, or None if they must be hashed at the end.
 
-    Full verification is always done at the end, so that it also covers pages that change after they were reported.
+    If every block is verified (``--verify full``), the result is always None. That mode must also catch a page that is
+    overwritten after it became ready, which an early hash would miss.
     """
     if not isinstance(checks, Checksummer) or native.Hasher is None or grant.checksum_every <= 1:
         return None

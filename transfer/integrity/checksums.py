@@ -136,8 +136,9 @@ def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
 
 
 def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    # A prompt that is received in segments can list more blocks than the receiver's staging pool has. Plan with a larger pool, so
-    # that every block index is valid.
+    # The code below finds the receiver's byte order by planning a copy into an imaginary pool with one block for each entry of
+    # grant.blocks. That list can be longer than the receiver's staging pool, because it includes placeholders for the parts of
+    # the prompt that were sent earlier. Enlarge the imaginary pool to fit it.
     if len(grant.blocks) > target.blocks:
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked = checked_blocks(target, grant)

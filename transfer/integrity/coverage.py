@@ -23,8 +23,8 @@ class Coverage:
     """
 
     def __init__(self, layers: int) -> None:
-        # Adjacent layers with equal token intervals form a band. The list has each band's first layer, and then the number of
-        # layers.
+        # Adjacent layers in which the same tokens have been seen form a band, and share one entry of _intervals. Band i covers
+        # the layers from _band_starts[i] up to, but not including, _band_starts[i + 1].
         self._band_starts = [0, layers]
         self._intervals: list[Bounds] = [()]
         self.cells = 0

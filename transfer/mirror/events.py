@@ -21,7 +21,8 @@ from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 KvEvent = Mapping[str, Any]
 
-# SGLang's pages have one token by default. Routers then get one hash for this many tokens.
+# Routers normally get one hash per cached block. If the engine's blocks have a single token, as SGLang's do by default, that
+# would be a hash per token, so routers get only one for every this many tokens.
 _SINGLE_TOKEN_STRIDE = 16
 _FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
 
@@ -89,8 +90,9 @@ class EventReader:
         group = event.get("group_idx") or 0
         if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
             self._group = group
-            # Cache group 0 is mirrored until an event identifies the full-attention group. If that is another one, learn the
-            # block size anew.
+            # Only the full-attention KV cache group is mirrored, and group 0 was assumed to be that group until this event. If
+            # the assumption was wrong, forget the block size that was read from group 0's events, because groups can differ in
+            # it.
             if group:
                 self.page_tokens = 0
         return group == (self._group or 0)

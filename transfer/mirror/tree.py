@@ -62,8 +62,9 @@ class BlockTree:
         self._by_first: dict[int, Segment] = {}
         self._by_last: dict[int, Segment] = {}
         self._by_key: dict[int, Segment] = {}
-        # Routers identify a sequence of cached blocks by a hash of its tokens. Sequences that the engine hashes differently can
-        # share that hash, as with speculative decoding. This counts, per hash, the sequences beyond the first.
+        # Routers identify a sequence of cached blocks by a hash of its tokens. With speculative decoding, the engine can cache
+        # several sequences with the same hash. This counts those beyond the first, so that routers are told that a hash is gone
+        # only when its last sequence is evicted.
         self._num_aliases = Counter[int]()
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
         # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
@@ -200,9 +201,10 @@ class BlockTree:
         self.settle()
 
     def discard_unsettled(self) -> None:
-        """Forget the evicted blocks that were not found in the tree's index, instead of scanning the whole tree for them.
+        """Drop the pending evictions of blocks that :meth:`remove` could not find, instead of scanning the tree for them.
 
-        Use this for an engine that evicts only leaves. Leaves are indexed, so such blocks are assumed not to be in the tree.
+        Use this for an engine that evicts only the leaves of its prefix tree. :meth:`remove` finds leaves without a scan, so a
+        block that it did not find is assumed not to be in the tree at all.
         """
         self._unsettled.clear()
 
@@ -241,9 +243,10 @@ class BlockTree:
         return num_common
 
     def _count_unknown(self, new: Segment) -> int:
-        """Return how many leading blocks of ``new`` are missing from the tree.
+        """Return how many leading blocks of the newly cached sequence ``new`` are missing from the tree.
 
-        The blocks after those are already in the tree if the engine has evicted and recomputed the middle of a prompt.
+        That is usually all of them. But if the engine evicts the middle of a prompt, the prompt's end stays in the tree. When the
+        engine recomputes the prompt and reports both parts, only the middle is missing.
         """
         names = new.list_names()
         if not self._by_first.keys().isdisjoint(names):
@@ -277,9 +280,10 @@ class BlockTree:
     def _link(self, *segments: Segment) -> None:
         """Add sequences of cached blocks (segments) to the tree's lookup tables.
 
-        Routers identify a segment by the first token hash that they get for it. Two segments can share that hash, because with
-        speculative decoding the engine also distinguishes blocks by the token that follows them. Both are then split after the
-        shared hash, so that routers see one common part and two separately indexed remainders.
+        Routers identify a segment by the first token hash that they get for it. With speculative decoding, two segments can start
+        with the same tokens and diverge later, because the engine caches a block separately for each token that follows it.
+        Routers could then see only one of the two. Both are therefore split after the shared hash, so that each remainder is
+        identified by a hash of its own.
         """
         pending = list(segments)
         while pending:

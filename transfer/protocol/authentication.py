@@ -5,10 +5,11 @@
                                      ←  its name or a denial, then close_notify
     close_notify                     →
 
-FTPS clears its command channel in the same way. The client confirms only after it has checked the name, so a host that has taken
-over a peer's old address cannot relay the session to some other server and then use either connection itself.
+FTPS drops TLS from its command channel in the same way. The server accepts plaintext only after the client's close_notify, which
+the client sends only if the server's name is the one that it meant to reach. Without that check, a host that has taken over a
+peer's old address could relay the TLS session to some other server, and then use either authenticated connection itself.
 
-Records are read one at a time, so that the bytes and file descriptors that follow the session stay in the socket.
+TLS records are read one at a time, so that the bytes and file descriptors that follow the session stay in the socket.
 """
 
 from __future__ import annotations

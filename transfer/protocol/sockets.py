@@ -44,8 +44,9 @@ _KEEPALIVE_INTERVAL_SECONDS = 2
 _KEEPALIVE_PROBES = 3
 _UNACKED_MILLISECONDS = 10_000
 
-# On the same host, a large send buffer only evicts data from the CPU cache before it is read, which lowers throughput. Remote
-# connections keep the kernel's autotuning, which follows the round-trip time.
+# The send buffer size of TCP connections within one host. It is small so that the receiver reads the data while that is still in
+# the CPU cache, which raises throughput. Remote connections keep the kernel's autotuning, because they need a buffer that grows
+# with the round-trip time.
 _LOCAL_SEND_BYTES = 256 << 10
 
 

@@ -86,7 +86,8 @@ class Peers:
         self._peers: dict[int, Peer] = {}
         self._links: dict[str, int] = {}  # Maps the initiator's ID of a multi-stream link to the local link ID.
         self._rails: dict[int, dict[int, ServedRail]] = {}  # The RDMA rails are indexed by link ID and then by rail number.
-        # The IDs of links that ended before their peer was registered. They are kept so that the registration is then skipped.
+        # A shared-memory link can end before its handshake has added it to _peers. Its ID is then recorded here, so that the
+        # handshake does not add an entry that nothing would ever remove.
         self._ended_early: set[int] = set()
         self._adapters.subscribe(self)
 

@@ -31,8 +31,9 @@ class WindowOpener:
     def __init__(self, layout: Layout, region: int) -> None:
         self._layout = layout
         self._region = region
-        # Precompute the geometry with which the native core opens whole blocks. In every axis order, a pool is a series of equal
-        # sections (planes), in each of which a block is one contiguous range.
+        # Precompute the numbers from which the native core derives a block's writable bytes from its ID: the block count, a
+        # block's bytes in one plane, and the plane count. A plane is a section of the pool that has one contiguous range of every
+        # block, such as one layer of a layer-major pool.
         run_bytes = layout.strides[Axis.BLOCK]
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 

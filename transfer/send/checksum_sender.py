@@ -21,8 +21,9 @@ class ChecksumSender:
     def claim(self, handoff: Handoff) -> bool:
         """Return whether the caller should now send a hand-off's checksums. The caller must hold the link's lock.
 
-        The result is True only once per hand-off, after all of its pages are ready. If they are being hashed in the background,
-        it stays False until the last write completes. The polling thread is awake then anyway, which saves a wake-up.
+        The result is True only once per hand-off, after all of its pages are ready. If a background thread is hashing them, the
+        result stays False until the hand-off's last write completes. The thread that handles that completion then collects the
+        checksums, so the hashing thread never has to wake another one to send them.
         """
         session = handoff.session
         running = handoff.running_checksums

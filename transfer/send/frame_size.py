@@ -19,15 +19,17 @@ MAX_SCALE = 64
 _FRAME_SECONDS = 0.004
 # The rate is measured over at least this many bytes, because fewer would only measure round-trip latency.
 _SAMPLE_BYTES = 4 * FRAME_BYTES
-# At most this many full-size writes (frames) share a link at once. The estimate of the link's rate therefore assumes that sending
-# one took at least its latency divided by this number.
+# At most this many full-size writes (frames) share a link at once, so sharing stretches the latency of a write by at most this
+# factor. The rate estimate uses the latency divided by this number as a lower bound on the sending time, so that a burst of
+# completions does not make a slow link look fast.
 _MAX_FULL_FRAMES = 4
-# If a write (frame) takes this long, the link's rate is estimated anew at once, even if the write was cancelled and delivered
-# nothing. Frames thus shrink promptly on a stalled link.
+# The size of a link's writes (frames) follows its measured rate, which is normally updated only after enough bytes have been
+# delivered. A write that takes this long forces an update, even if it was cancelled and delivered nothing, so that frames shrink
+# promptly on a stalled link.
 _STALL_SECONDS = 0.1
-# The size of the largest write (frame), in multiples of FRAME_BYTES. It fits the most KV that a decode rank with default settings
-# receives into host memory at once. There is a limit because the receiver can checksum a frame only after all of it has arrived,
-# so hashing overlaps with the transfer only if further frames follow.
+# The size of the largest write (frame), in multiples of FRAME_BYTES. The receiver can checksum a frame only once all of it has
+# arrived, so larger transfers are split, and one frame is hashed while the next is sent. The value lets one frame carry the
+# largest batch of KV that a decode rank with default settings receives into host memory.
 _MAX_OVERSIZE = 128
 # The maximum number of contiguous byte ranges in one frame. Computing more would noticeably delay the frame's first byte.
 _MAX_RUNS = 32768

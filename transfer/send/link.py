@@ -357,8 +357,9 @@ class Link:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            # Sleep no longer than until the deadline of the most recently started hand-off, even if that hand-off is over. The
-            # next hand-off with the same timeout then has a later deadline, so starting it need not wake the polling thread.
+            # A new hand-off must wake the polling thread if its deadline comes before the end of this sleep. To avoid that cost,
+            # end the sleep by the deadline of the most recently started hand-off, even if that one is over. A later hand-off with
+            # the same timeout then always has its deadline after the sleep.
             if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:

@@ -78,8 +78,8 @@ class TrafficScheduler(Generic[T]):
     def sent(self, traffic: TrafficClass, namespace: Namespace, nbytes: int) -> None:
         """Dequeue the sender that :meth:`next` has chosen, and count the ``nbytes`` that it sent as in flight.
 
-        If the sender has more to send, first queue it again with :meth:`wait`, so that fair queueing does not take its namespace
-        for idle.
+        If the sender has more to send, call :meth:`wait` for it before this method. Its tenant namespace could otherwise be left
+        with an empty queue, and fair queueing would treat that busy tenant as idle.
         """
         self._queues[traffic].sent(namespace, nbytes)
         self._num_waiting -= 1

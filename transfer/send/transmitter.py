@@ -266,7 +266,7 @@ class Transmitter:
 def _measure_unqueued(nbytes: int) -> tuple[int, int]:
     """Return how many bytes a write that bypasses the send queue counts toward the (per-link, sidecar-wide) in-flight limits.
 
-    A write above FRAME_BYTES counts as 0 for the link and as FRAME_BYTES for the sidecar, so that it does not block later
-    hand-offs.
+    A write of up to FRAME_BYTES counts in full. A larger one could use up the limits by itself, and later hand-offs would have to
+    wait until it ends. It therefore counts as 0 for the link and as FRAME_BYTES for the sidecar.
     """
     return (nbytes, nbytes) if nbytes <= FRAME_BYTES else (0, FRAME_BYTES)

@@ -1,7 +1,10 @@
 """Moves TCP streams between source addresses, to keep them off a faulty NIC.
 
-A stream is moved by shutting it down, after which its link resends and reconnects as after any stream failure. The native core
-owns the sockets and a duplicate would keep a closed connection open, so they are found by inode.
+To move a stream, this module shuts its socket down. The link treats that like any connection failure: it resends the lost data
+and reconnects, now from the new address.
+
+The sockets belong to the C++ data plane. This module looks up their descriptors by inode in /proc/self/fd, because holding its
+own duplicates would keep a connection open after the data plane has closed it.
 """
 
 from __future__ import annotations
@@ -73,12 +76,14 @@ class LinkSources:
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
-                    # This connection is shut down so that it reconnects from another source address. Forget it now: its
-                    # descriptor may stay open until after its replacement has connected, and both would then be counted.
+                    # This source address has more than its share of connections, so shut this one down to make it reconnect from
+                    # another. Remove it from _streams now, and not when its descriptor closes. Its replacement may connect before
+                    # that, and the link would seem to have one connection too many.
                     del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
-                        # The listed descriptor was Python's, which is closed once the native core has duplicated it. Read
-                        # /proc/self/fd again to find the duplicate, through which the socket can be shut down.
+                        # The shutdown failed because the descriptor no longer refers to this socket. That happens when a new
+                        # connection is passed to the C++ data plane, which keeps a duplicate while Python closes the original.
+                        # Read /proc/self/fd again to find the duplicate.
                         descriptors = _list_descriptors()
             self._sources = sources
             self._destinations = list(vacant.elements())

@@ -118,8 +118,9 @@ class RdmaTransport(NativeTransport):
                 hint = "Test it with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
                 raise ConfigError("no route to the peer works", why=search.explain(), hint=hint)
             num_spare = 0 if only_port else len(ports) - 1
-            # If this host has other ports, shorten the timeout of each route's test write to leave time for trying them. No retry
-            # starts after half of the connect timeout.
+            # Each new queue pair is verified with a test write, and if that times out, the link retries on another port. It
+            # retries only during the first half of the connect timeout. So if this host has other ports, shorten the test's
+            # timeout to let it fail before then.
             probe_seconds = min(_PROBE_SECONDS, max(_PROBE_SECONDS, seconds) / 3) if num_spare else _PROBE_SECONDS
             link = _Dialer(self._identity, self._regions, self._clock, endpoint, target, search, only_port, probe_seconds).link
         # Allow at least one retry, because the peer may have other ports to try even if this host has only one.

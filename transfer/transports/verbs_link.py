@@ -68,8 +68,9 @@ class _Rail:
     is_outdated: bool = False  # Whether this queue pair still works, but is to be replaced with one on a better route.
     # Whether this host ended the queue pair on purpose, because its local port changed or its route is dead.
     is_cut: bool = False
-    # The time since which this queue pair has delivered nothing while its RDMA route has seemed dead, or infinity if that is not
-    # so. The queue pair is closed if this lasts too long.
+    # When this queue pair's port was first seen down or its route first seen dead, or infinity if neither is so. Delivering data
+    # resets it to infinity. The link closes the queue pair once this state has lasted longer than the NIC would keep
+    # retransmitting.
     suspect_since: float = math.inf
 
 
@@ -254,8 +255,9 @@ class RdmaLink(ReconnectingLink):
             mtus = self._search.list_reached_ports(rail.source)
             has_larger_mtu = min(rail.way.adapter.mtu, mtus.get(rail.route[2], 0)) > rail.mtu
             is_renamed = rail.source.port != str(rail.port)
-            # Mark one queue pair for reconnection for each newly reachable port of the peer. The peer chooses its port only while
-            # connecting, so it could not use the new one otherwise.
+            # If a further port of the peer has become reachable, mark one queue pair as outdated, so that the link replaces it.
+            # The peer assigns a queue pair to one of its ports only when it accepts the connection, so without a replacement the
+            # new port would carry none of this link's traffic.
             new_ports = sorted(mtus.keys() - known_ports)
             known_ports.update(new_ports[:1])
             rail.is_outdated |= has_larger_mtu or is_renamed or bool(new_ports)
@@ -264,10 +266,13 @@ class RdmaLink(ReconnectingLink):
 
     @contextlib.contextmanager
     def trying(self, port: Port) -> Iterator[tuple[int, int]]:
-        """Return a context for one attempt to connect a queue pair on the local ``port``. An exception puts the port in backoff.
+        """Return a context for one attempt to connect a queue pair on the local ``port``.
 
-        The context yields two counts, by which the peer varies its own choice of port: the consecutive failures on this port, and
-        the failures on all ports since the link last connected a queue pair.
+        If the attempt raises, the link avoids that port for a backoff period.
+
+        The context yields the number of consecutive failures on this port, and the number on all ports since the link last
+        connected a queue pair. The caller sends both in its handshake. The peer uses them as an index into its own ports, so that
+        retries do not keep landing on one that is unreachable.
         """
         try:
             yield self._ports.count_failures(port)

@@ -290,8 +290,9 @@ class Adapters:
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
         """Choose the local port and GID for an incoming queue pair from ``node``, and return a context manager that yields them.
 
-        Peers that run kvferry 0.1 do not report their failed attempts, so their port is chosen pseudo-randomly with the seed
-        ``attempt``. It must differ in each handshake, so that a retry can get another port.
+        A peer's handshake normally says how many of its attempts have failed, so that a retry can get another local port. Peers
+        that run kvferry 0.1 do not send that count, so their port is chosen pseudo-randomly with the seed ``attempt``, which must
+        differ in each handshake.
         """
         ports = self.require_ports()
         gpu = self.steering.gpu

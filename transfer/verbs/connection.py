@@ -71,7 +71,10 @@ _open_adapters: set[Adapter] = set()
 
 
 def allow_cleanup_after_removal() -> None:
-    """Let libibverbs free the objects of a removed device, which it otherwise refuses with EIO. Call before its first use."""
+    """Let libibverbs free the queue pairs and other objects of a removed device, which by default fails with EIO.
+
+    This sets an environment variable for libibverbs, so call it before the process first uses that library.
+    """
     os.environ.setdefault("RDMAV_ALLOW_DISASSOC_DESTROY", "1")
 
 

@@ -35,9 +35,10 @@ _PCI_ADDRESS = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _ROCE_TRAFFIC_CLASS = 106
 """DSCP 26, ECN-capable. UCX has the same default, and switches' RoCE profiles map it to priority 3, which has PFC and ECN."""
 _MAX_GID_GAP = 64
-"""Reading a GID table stops after this many empty entries.
+"""To save sysfs reads, the scan of a port's GID table stops after this many consecutive empty entries.
 
-The kernel fills it from the start, so gaps are longer only if other network namespaces share the device.
+The kernel fills the table from the start, so the rest is then assumed to be empty. Other network namespaces that share the device
+can leave longer gaps, so the whole table is read if one of their GIDs has been seen.
 """
 _UNUSED_GIDS = ("", IPv6Address("::").exploded, IPv6Address("fe80::").exploded)
 
@@ -267,8 +268,9 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
         is_local = address in local or not is_known
         last_used = index
         has_local |= is_local
-        # A GID with a foreign address shows that another network namespace shares the device. A link-local one does not, because
-        # a port's default GID may be on no interface.
+        # If another network namespace shares the device, the GID table can have long gaps and must be read to its end. A GID
+        # whose address is not ours reveals such a namespace. Link-local GIDs do not count, because a port's default GID is
+        # link-local and may belong to no interface at all.
         is_shared |= not (is_local or address.is_link_local)
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:

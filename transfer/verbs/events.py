@@ -63,9 +63,10 @@ class PortEvents:
             return []
 
     def watch(self, ports: Sequence[Port]) -> list[Port]:
-        """Listen to the devices of ``ports``, and return those ports whose device is not being removed.
+        """Subscribe to the events of the devices of ``ports``, and return those ports whose device is not being removed.
 
-        Some drivers wait for every process to close a device, which meanwhile stays in sysfs but leaves libibverbs' list.
+        Some drivers cannot finish removing a device until every process has closed it. Such a device is still in sysfs, and so in
+        ``ports``, but libibverbs no longer lists it. This method closes it and leaves its ports out of the result.
         """
         if ports and self._netlink is None:
             allow_cleanup_after_removal()

@@ -49,8 +49,8 @@ class Inventory:
             self._has_had_ports = True
             self._absence = f"{', '.join(map(str, self.selected))} disappeared from this host"
         try:
-            # Ignore --rdma-gpu-devices here. Otherwise the selection would fail if all ports that it names disappeared, and the
-            # host's other ports would go unused.
+            # Select ports without the operator's GPU-to-NIC assignment (--rdma-gpu-devices). select_ports() raises if none of the
+            # assigned ports exists, so if those disappeared at run time, the host's remaining ports would go unused too.
             selected = select_ports(supported, replace(self._settings, gpu_devices=GpuDevices()))
         except ConfigError as error:
             selected = ()

@@ -52,8 +52,9 @@ class PortChoice:
     def set_evidence(self, proven: Collection[Port], blocked: Collection[Port]) -> None:
         """Update the choice of local RDMA ports with the results of test writes to the peer.
 
-        The ``proven`` ports have reached the peer, so their backoff is shortened. The ``blocked`` ports have not, so no working
-        queue pair is replaced with one on them.
+        The ``proven`` ports have reached the peer. If one is in backoff after a failed connection, it may be retried sooner. The
+        ``blocked`` ports have failed the test, so the link does not move working queue pairs to them when it rebalances its
+        ports.
         """
         self._blocked = blocked
         self._next_move = None

@@ -23,8 +23,8 @@ __all__ = ["register_dma_buf", "register_memory"]
 _FIELDS = range(5, 8)
 """The offsets, in pointer-sized words, at which a pyverbs MR object may hold its ``ibv_mr`` pointer.
 
-Each candidate is dereferenced in turn, which assumes that the fields before the right one are pointers too. The native core
-assumes the same.
+The right offset is found by dereferencing each in turn, until one leads to a struct with the MR's lkey and rkey. That is safe
+only if the fields tried before it are pointers too. kvferry's C++ code makes the same assumption.
 """
 _SCRATCH = ctypes.create_string_buffer(1)
 

@@ -152,17 +152,18 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The peer's failure counts decide which local port it gets next. Its first attempt used the port nearest to our GPU,
-            # which is outside that rotation. Subtract that failure, so that the rotation starts with the local port that best
-            # matches the peer's.
+            # The code below uses the peer's counts of failed attempts as an index into the local ports, best match first. But the
+            # peer's first attempt got the port nearest to our GPU instead of index 0. Do not count that failure, or the first
+            # retry would skip the best match.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
     # Ports with the same name on both hosts, such as mlx5_0/1, are assumed to share a rail of the fabric. If the best local port
     # is named differently from the peer's, it may be unreachable, so the peer's retries cycle through all local ports.
     if str(best[0]) != peer.port:
         return [best, *others][on_link % (1 + len(others))]
-    # The peer's retries alternate between the local port that has the same name as the peer's port, and each other port in turn.
-    # Equal names suggest the same rail of the fabric, and only that port can work if the rails are isolated from each other.
+    # Here the best local port has the same name as the peer's port, which suggests that both are on the same rail of the fabric.
+    # If the rails are isolated from each other, no other port can work, so every second retry of the peer gets this port again.
+    # The retries in between get the other ports in turn, in case this one is faulty.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best
 
 

@@ -69,8 +69,9 @@ class ServedRail:
         try:
             return self._queue.let_write(self._registered, self.mailbox.ctypes.data, self.mailbox.nbytes)
         except (PeerError, CancelledByCallerError) as error:
-            # Binding a memory window involves no peer, so a timeout or flush is a device failure. ConfigError makes the initiator
-            # try another path.
+            # A timed-out or flushed work request normally blames the peer or the caller. Binding a memory window is purely local,
+            # so here it means that this device has failed. Report that as ConfigError, on which the connecting peer falls back to
+            # another transport, such as TCP.
             what = f"{self._way.adapter.port} cannot bind a memory window"
             raise ConfigError(what, why=f"{error.what}: {error.why}", hint=error.hint) from error
 

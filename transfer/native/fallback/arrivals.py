@@ -1,8 +1,8 @@
 """Tracks which parts (slices) of a peer's batched writes have arrived. Performs no I/O.
 
-After one TCP connection of a link fails, the sender may retransmit slices that have already arrived, so they are deduplicated by
-batch ID (``op``) and slice index. A bounded history suffices: the sender has a fixed number of slots for batches and reuses one
-only once its batch is fully acknowledged, so a lagging connection cannot hold much older slices.
+After one TCP connection of a link fails, the sender may retransmit slices that have already arrived. The receiver recognizes them
+by batch ID (``op``) and slice index. It remembers only the most recent batches. That suffices because the sender retransmits only
+unacknowledged batches, and limits their number to a small fraction of that history.
 """
 
 from __future__ import annotations

@@ -227,8 +227,8 @@ class Batches:
     def _assign_op(self, batch: Batch) -> bool:
         """Give a batch its ID on the wire. Return False if OP_SLOTS batches are already in flight.
 
-        The IDs in flight must differ modulo OP_SLOTS, because that remainder selects the slot in which a batch is marked as
-        cancelled.
+        Over shared memory, the sender cancels a batch by writing its ID into entry ``ID % OP_SLOTS`` of a table that the receiver
+        checks. IDs whose entry belongs to a batch in flight are skipped, so that one cancellation cannot overwrite another.
         """
         if len(self._slots) == OP_SLOTS:
             return False

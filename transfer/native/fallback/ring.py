@@ -313,8 +313,8 @@ class AnswerReader:
 class RingEvent:
     """A duplicate of an eventfd that is shared with an untrusted peer. Raises ValueError if ``fd`` is not an eventfd.
 
-    It is never read, because the peer could make a read block forever. Edge-triggered epoll reports every write regardless of
-    the counter's value.
+    The eventfd only wakes this process, which never reads it: the peer could reset the counter first, and the read would then
+    block forever. No read is needed, because edge-triggered epoll reports each new write even if the counter was never reset.
     """
 
     def __init__(self, fd: int) -> None:

@@ -206,8 +206,8 @@ class ServedShm(ServedLink):
         except SourceLostError as error:
             log.warning("failed to copy pages on link %d: %s", self.number, error)
             return Status.SOURCE_LOST
-        # Check after the copy that the sender has neither cancelled nor left. It does so before it reuses the source memory, so
-        # passing this check proves that the copied data is valid.
+        # Before a sender reuses the source memory of an unfinished write, it cancels the write or disconnects. If it has done
+        # neither by the end of the copy, the memory was intact throughout, and the copied data is valid.
         self._require_peer()
         return Status.CANCELLED if self.ring.is_cancelled(command.op) else Status.OK
 

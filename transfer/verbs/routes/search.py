@@ -158,8 +158,9 @@ class RouteSearch:
             # port.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
-        # The peer is asked to avoid its RDMA addresses that we have failed to reach. If that affects all of its ports, exempt the
-        # addresses that have worked before, so that it has some to choose from.
+        # Our handshake lists the peer's RDMA addresses that we have failed to reach, and the peer avoids them when it picks its
+        # end of the connection. If every port of the peer has such an address, leave those that have worked before off the list,
+        # so that the peer still has some to choose from.
         if {each.port for each in failed} == {each.port for each in outcomes}:
             failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
@@ -341,8 +342,8 @@ class RouteSearch:
         try:
             has_progressed = self._survey()
         except ProtocolError:
-            # Record that the peer cannot test routes. Earlier releases refuse such a request, because its HELLO frame has no
-            # queue pair.
+            # The peer runs an earlier release that does not support route tests, so record that. Such a peer takes the test
+            # request for an ordinary RDMA handshake, and rejects it as malformed because it names no queue pair to connect to.
             self.record_addresses(None)
         except (KvferryError, OSError) as error:
             log.debug("cannot survey the RDMA routes %s", shown(peer=self._target, error=error))

@@ -158,8 +158,9 @@ class RouteTable:
             elif source.port not in local_ports or destination.port not in remote_ports:
                 is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
             else:
-                # This route is not known to work, but its local port and its remote port each have another route that does. Test
-                # it rarely, because a success would only give the peer more ports to choose from.
+                # This route is not known to work, but both of its ports can already carry traffic over other routes. Test it
+                # rarely, because a success would bring no further port into use, and would only allow another pairing of the two
+                # hosts' ports.
                 is_due = source in sources and age >= _FORGET_SECONDS
             if is_due or (source, destination) in self.requested:
                 due.append((source, destination))
