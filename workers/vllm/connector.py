@@ -141,8 +141,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         # Other connectors keep pointers into the KV cache, so beside them the cache cannot move into the sidecar's shared memory.
         self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings or needs_staging(vllm_config, groups, self._settings)
         require_supported(vllm_config, cache_groups, self._settings)
-        # vLLM's handshake is unusable in two cases. It keeps only one entry per pipeline stage and tensor-parallel rank, which
-        # loses context-parallel ranks, and MultiConnector gives one child's handshake to all children.
+        # Ranks normally send their sidecar status and weight identity to the scheduler in vLLM's start-up handshake. In two cases
+        # they send them with the first step instead. With prefill context parallelism, the handshake loses ranks, because it
+        # keeps one entry per pipeline stage and tensor-parallel rank. With sibling connectors, MultiConnector gives one child's
+        # handshake to all children.
         self._has_handshake = not self._has_siblings and topology.pcp_size == 1
         self._store_obstacle = why = find_store_obstacle(vllm_config, groups)
         if why:
@@ -202,8 +204,9 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             )
             self._resumed = ResumedRequests(vllm_config, groups, self._scheduler.weights, hands_off=sibling is None)
             self._first_tokens = FirstTokens(vllm_config, groups, self._scheduler.weights, self._resumed)
-            # After a weight update, make new requests wait until the ranks have reported their new weights. Ranks report only
-            # with a step, and the hand-off of a request that was scheduled in that step would fail.
+            # After a weight update, make new requests wait until the ranks have reported their new weights, which they can do
+            # only in the output of a step. A request scheduled before that would be labelled with the old weights, and the ranks
+            # would fail its hand-off because of the mismatch.
             watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)

@@ -23,14 +23,18 @@ from kvferry.workers.vllm.topology import read_topology
 def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> bool:
     """Return whether a KV cache in host memory must be sent through staging buffers, like a GPU's cache.
 
-    Otherwise the cache moves into the sidecar's shared memory. It cannot move if vLLM maps it itself (the extensible cache), or
-    if ``device_path`` registers it in place. Resharding KV between unlike ranks needs staging buffers too. A model with several
-    KV cache groups always gets them, in case its peer has pipeline parallelism.
+    If not, the connector moves the cache into the sidecar's shared memory, from where it is sent without a copy. That is
+    impossible if vLLM manages the cache's mapping (the extensible cache), or if the ``device_path`` setting registers it with
+    RDMA or NIXL where it is.
+
+    Staging buffers are also where KV is rearranged for a peer whose blocks do not line up with this rank's. With several KV cache
+    groups, any peer with pipeline parallelism needs that. Peers are unknown at start-up, so such a model always gets the buffers.
     """
     topology = read_topology(engine)
-    # With asynchronous scheduling or pipeline parallelism, vLLM on a kv_producer may reuse blocks that the sidecar is still
-    # sending, so KV must not be sent straight from the cache. Copying it to staging buffers is safe: the copies are ordered after
-    # earlier steps, and the connector keeps their source blocks allocated.
+    # With asynchronous scheduling or pipeline parallelism, several steps are in flight, and vLLM on a kv_producer may give a
+    # later step blocks that the sidecar is still sending. The sidecar must then not read the cache in place. Staging is safe,
+    # because the connector takes its own references on the blocks until it has copied them, and starts each copy only after the
+    # steps that write them.
     frees_early = (
         engine.scheduler_config.async_scheduling or topology.pp_size > 1
     ) and not engine.kv_transfer_config.is_kv_consumer

@@ -89,8 +89,9 @@ class Record:
     def holds_response(self) -> bool:
         """Whether the request's blocks have the KV of all its tokens but the last.
 
-        They do not after a preemption, or during a load, which vLLM already counts as computed. An output token since the last
-        allocation proves that the KV is complete.
+        That is false after a preemption and during a KV load. vLLM's ``num_computed_tokens`` alone cannot tell, because it
+        includes tokens that are still loading. So the request must also have produced an output token since its blocks were last
+        allocated, which it can do only with complete KV.
         """
         return bool(self.request.num_computed_tokens and self.request.num_output_tokens > self.num_earlier_outputs)
 

@@ -130,7 +130,9 @@ class SchedulerSide:
         self._requests = RequestView(self._unfinished)
         # The unfinished prefill requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
-        # These requests wait for blocks to recompute their prompts after a failed load. New requests wait behind them.
+        # These requests wait for blocks to recompute their prompts after a failed load. The connector postpones all other waiting
+        # requests meanwhile, because one that overtook them could block the queue forever, waiting for the blocks that vLLM
+        # reserves for the recomputation.
         self._recomputing: set[Record] = set()
         # These requests are loading or have loaded KV. Each maps to the number of new blocks that its first step needs.
         self._parked: dict[Record, int] = {}
@@ -145,8 +147,8 @@ class SchedulerSide:
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
         self._responses: list[_Response] = []
-        # These requests have finished since the last step. A new request with the same ID must wait, or the ranks would confuse
-        # the two.
+        # The IDs of the requests that have finished since the last step. A new request that reuses one is postponed by a step.
+        # The next step tells the ranks that this ID has finished, and they would apply that to the new request's transfers too.
         self._finished: set[RequestId] = set()
 
     @property
@@ -164,7 +166,8 @@ class SchedulerSide:
         """Whether vLLM may count a hybrid model's cached attention blocks as a hit even if their recurrent state is not cached.
 
         That is safe for a decode request, whose hand-off always brings the state. Any other request could lose a hit in the KV
-        store. vLLM reads this flag without saying for which request, so it is true only while all new requests have hand-offs.
+        store, which is asked only for the tokens after vLLM's hit and may have its state at an earlier position. vLLM reads this
+        flag without saying for which request, so it is true only while all new requests have hand-offs.
         """
         return self._groups.lags_only_in_states and not self._needing_states
 
@@ -195,9 +198,9 @@ class SchedulerSide:
         # Leave decode requests out of the prompt metrics, because their prefill instance has counted them. remote_engine_id is
         # checked too, because another connector clears do_remote_prefill once it has the KV.
         record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
-        # With ``n`` above 1, vLLM creates one request per sample, and only the first sample's KV is handed off, for all of them.
-        # With data parallelism, the first sample may run on another engine, and this one is then treated as an independent
-        # request.
+        # With ``n`` above 1, vLLM creates one request per sample. Only the first sample loads the prompt's KV, and the others
+        # wait to find it in the prefix cache. With data parallelism, the first sample may run on another engine, whose cache is
+        # of no use here. This sample is then treated as an independent request.
         first_id = RequestId(get_first_sample_id(request))
         # AFTER_SAMPLE is set when a request with ``n`` above 1 migrates here from another instance. Each sample then has its own
         # KV hand-off, but waits until the named sample has put their common prompt into the prefix cache, so that the prompt is
@@ -279,9 +282,9 @@ class SchedulerSide:
             # stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # For some models, such as recurrent ones, the prefill instance leaves its last few tokens to the decode instance. Count
-        # how many of those belong to the prompt. For a request resumed from another instance there are fewer, because its prefill
-        # ends with its earlier output tokens.
+        # For some models, such as recurrent ones, the prefill instance stops num_held_back tokens before the end of its input,
+        # and the decode instance computes those. num_cut is how many of them are prompt tokens. For a request resumed from
+        # another instance, that input is the prompt plus the earlier output, so the output tokens are the first to be left out.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
@@ -294,9 +297,10 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # For a hybrid model, vLLM's hit may extend into a partial block that has attention KV but no recurrent state. If that
-        # could cover all remaining tokens, vLLM would skip the hand-off that supplies the state. Postpone the request, so that
-        # vLLM repeats its prefix cache lookup and accepts only a hit with a state.
+        # For a hybrid model, vLLM was allowed to count cached attention KV as a hit without its recurrent state, because the
+        # hand-off supplies the state. But its hit can exceed `computed` by part of a block, and if that covers all remaining
+        # tokens, it skips the hand-off. So turn may_skip_states off and postpone the request, which makes vLLM repeat its lookup
+        # and accept only a hit with a state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
@@ -346,8 +350,8 @@ class SchedulerSide:
             return
         start = record.num_cached
         in_step = record.loads_in_step
-        # If vLLM loads fewer tokens than the connector reported, the hash of those tokens will not match the prefill instance's.
-        # The hand-off is then refused, and the prompt is recomputed.
+        # vLLM may ask for fewer tokens than the connector offered, which needs no special handling. The prompt digest below then
+        # covers fewer tokens than the prefill instance's, so that instance refuses the hand-off, and vLLM recomputes the prompt.
         end = start + tokens
         length = request.num_prompt_tokens + source.num_outputs
         transferred = length if end == self._groups.tokens(length) else end
@@ -403,11 +407,11 @@ class SchedulerSide:
         """Order the ``requests`` whose KV loads have failed behind waiting requests that hold blocks, but ahead of new ones.
 
         By default, vLLM would schedule a failed request first. With sliding windows, recomputing a prompt can need more blocks
-        than loading it, so the request could wait forever for blocks that the requests behind it hold. It is therefore postponed
-        once.
+        than loading it, so the request could wait forever for blocks that the requests behind it hold. The connector therefore
+        postpones it for one step, in which those requests can start.
 
-        New requests must not overtake the failed one, because they could wait forever at the head of the queue for the blocks
-        that vLLM reserves for its recomputation.
+        New requests are postponed until the failed one has its blocks. If one overtook it, that one could wait forever at the
+        head of the queue for the blocks that vLLM reserves for the recomputation.
         """
         for req_id in map(RequestId, requests):
             # A request that was aborted while its KV was loading is no longer tracked, and needs no recomputation.

@@ -309,8 +309,9 @@ class WorkerSide:
         """
         if self._may_wait:
             self._may_wait = False
-            # Confine an idle rank's polling to one core, but only if it has its own worker process. If it runs in the scheduler's
-            # thread, all schedulers on the host would end up sharing that core.
+            # Pin this idle rank's thread to the last CPU core, so that its busy-polling leaves the other cores to busy engines.
+            # Do so only in a separate worker process. A rank without one runs on the scheduler's thread, so the schedulers of all
+            # engines on the host would be pinned to that same core.
             if self._staging is None and self._is_polling:
                 self._cores.rest()
             self.agent.wait_for_loads()

@@ -79,9 +79,9 @@ class _Audit:
     seed: int = 0
 
     def copy_prompt(self) -> None:
-        """Copy the request's prompt tokens into the audit, and do so again if a connector has since shortened the prompt.
+        """Copy the request's prompt tokens into the audit, and derive from them the seed that selects the KV blocks to check.
 
-        The tokens also determine the random seed with which the audit chooses the KV blocks to compare with a recomputation.
+        Repeated calls do nothing unless the prompt's length has changed, as it does when a KV connector truncates the prompt.
         """
         if len(self.tokens) != self.length and compat.has_token_prompt(self.request):
             self.tokens = copy_tokens(self.request, self.length)
@@ -215,9 +215,10 @@ class AuditScheduler:
         return self._tasks.take_unsent()
 
     def apply(self, sketches: Iterable[RankSketch]) -> None:
-        """Apply the ranks' audit results.
+        """Record the audit results that the ranks have reported with a step.
 
-        Apply their weight reports first, so that an audit during which the weights changed is cancelled.
+        The caller must first update the engine's weight identity from the same step's reports. This method cancels an audit if
+        that identity has changed since the audit began, and would miss the change otherwise.
         """
         for sketch in sketches:
             self._tasks.apply(sketch, self._weights.identity)
@@ -247,7 +248,8 @@ class AuditScheduler:
         if audit.num_reused is None or audit.results.obstacle:
             return
         self._tasks.cancel(audit.results, NOT_KEPT)
-        # Start the audit over only if the router has not fetched any of the discarded results. Otherwise it stays cancelled.
+        # The router fetches an audit's results in parts. If it has fetched any, the audit stays cancelled, because starting over
+        # would give it a mix of results for the discarded KV and for the recomputed KV.
         if audit.reply is None:
             audit.results = Results(audit.results.identity)
         audit.num_reused = None
@@ -267,8 +269,9 @@ class AuditScheduler:
         tables = step.kv_connector_block_state.get_block_ids(request.request_id)
         if audit.num_reused is None:
             self._begin(audit, tables)
-        # Cancel the audit of a request that was preempted after it had output. The audit needs a step that ends exactly at the
-        # end of the prompt, and the recomputation may have none.
+        # The audit reads the KV after a step that ends exactly at the end of the prompt. A request that already has its own
+        # output tokens here was preempted. vLLM recomputes its prompt and output together, so there may be no such step, and the
+        # audit is cancelled.
         if request.num_tokens > audit.length and not audit.is_first_token_received:
             self._tasks.cancel(audit.results, "the request was preempted")
         elif audit.num_scheduled >= audit.length:

@@ -11,8 +11,9 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-# An audit hashes sliding windows and recurrent states at a prompt's last block boundary, and at this many boundaries before it.
-# That covers the positions at which the KV store saves them: the last two boundaries, shifted back by one with a draft model.
+# An audit must hash sliding windows and recurrent states wherever the KV store may save them. The store uses a prompt's last two
+# block boundaries or, with a draft model, the second and third from last. The audit therefore covers the last boundary and this
+# many before it.
 _NUM_TAIL_UNITS = 2
 
 
@@ -126,8 +127,8 @@ class RequestBlocks:
 def _find_first_digested(group: Group, num_tokens: int) -> int:
     """Return the index of the first token whose KV the audit hashes, for a sliding window that ends at ``num_tokens``.
 
-    The token index is rounded down so that the sender and the receiver of the KV hash the same token ranges. A mismatch of their
-    hashes can then be traced to a layer.
+    The window's start is rounded down to an aligned position, so that the sender and the receiver of the KV hash identical token
+    ranges. Only hashes of identical ranges can be compared layer by layer, to tell which layer was corrupted.
     """
     first = _find_first_needed(group, num_tokens)
     return first - first % gcd(group.block_tokens, MIN_SPAN_TOKENS)

@@ -170,9 +170,11 @@ def describe_scales(layers: Sequence[LayerCache]) -> tuple[str, ...]:
 
 
 def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheFormat) -> tuple[str, ...]:
-    """Return a fingerprint clause that records the layers' order in memory, if their page encodings do not imply that order.
+    """Return text for the KV fingerprint that keeps engines from sharing KV if they order their layers differently in memory.
 
-    vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
+    vLLM places layers with equal KV cache specs next to each other. What a spec includes changes between its releases, so two
+    releases can order one model differently. The result is empty for the usual order, in which layers are grouped by their page
+    format.
     """
     if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
         # The layers' order in memory need not enter the fingerprint here. This cache's transfer layout lists its layers in model
@@ -215,8 +217,9 @@ def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology
     if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
         return None
     specs = [spec for spec, _ in groupby(layer.spec for layer in layers)]
-    # vLLM places layers with equal KV cache specs next to each other within each pipeline stage. If the specs alternate through
-    # the model, the layers' order in memory thus depends on the pipeline size, and one regular layout cannot describe it.
+    # Return None, so that the caller describes the layers one by one, if layers with different KV cache specs alternate in a
+    # pipelined model. vLLM groups each stage's layers in memory by spec. A uniform layout identifies layers by their position in
+    # memory, so engines with different pipeline sizes would match the wrong layers.
     if len(stages) > 1 and len(set(specs)) < len(specs):
         return None
     groups = [[layer.view for layer in group] for _, group in groupby(local, lambda layer: layer.group)]
@@ -240,8 +243,8 @@ def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology)
     is_replicated = all(layer.is_replicated for layer in layers)
     can_split = all(layer.has_contiguous_heads and not layer.is_replicated for layer in layers)
     heads = gcd(*(layer.view.shape[1] for layer in layers)) if can_split else 1
-    # This layout treats pages as plain bytes. Only whole blocks are transferred, so its "token" need not be a real token, and is
-    # merely an equal fraction of a page.
+    # A Layout needs a number of tokens per block, although these pages are opaque bytes. Only whole blocks are transferred, so
+    # the number need not be the real one. Choose one that evenly divides every layer's block size and its bytes per head.
     tokens = gcd(*(layer.block_tokens for layer in layers), *(layer.block_stride // heads for layer in layers))
     dims = tuple(stride // heads // tokens for stride in strides)
     layout = Layout(len(dims), 1, heads, max(dims), DType.UINT8, tokens, num_blocks, FUSED)

@@ -1,8 +1,10 @@
 """Selects and orders the blocks to transfer for models with several KV cache groups. Pure (no I/O).
 
 vLLM groups layers by attention type. A prompt has separate blocks in each group, and a group with local attention or a recurrent
-state keeps only the last ones. Both engines list the cached blocks of all groups first and the missing ones after them, so the
-sidecars see one contiguous token range.
+state keeps only the last ones.
+
+A transfer between sidecars takes one block list, and can skip only a prefix of it. The groups are therefore merged into one list,
+with the blocks that the decode instance has cached first, and those that it lacks after them.
 """
 
 from __future__ import annotations

@@ -419,10 +419,12 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
 def _group_by_head(slices: Sequence[StateSlice], shape: Sequence[int], tp_size: int, *, values_first: bool) -> tuple[Part, ...]:
     """Convert vLLM's tensor-parallel slices of a Mamba-2 or gated delta net state into byte ranges sharded by head.
 
-    The slices must be three projections and a recurrent state of ``shape``. Otherwise the result is empty.
+    ``slices`` must describe the three projections in the convolution state, followed by the recurrent state of ``shape``.
+    Otherwise the result is empty.
 
-    vLLM counts a projection's shards in channels. They are converted to heads so that the KV fingerprint equals the one computed
-    with vLLM releases that do not declare slices.
+    vLLM measures the slices in channels. Older vLLM releases declare no slices, and for them kvferry derives the sharding in
+    heads. The sharding enters the fingerprint that peers must match, so both cases must use heads for such releases to exchange
+    KV.
     """
     if len(slices) != 4 or len(shape) != 3:
         return ()

@@ -46,12 +46,15 @@ def can_load_replayed_windows() -> bool:
 
 
 def describe_cache_access(path: DevicePath, *, gpudirect: bool) -> Any:
-    """Return the ``KVCacheAccess`` flags of a connector. Only releases with the extensible cache ask for them.
+    """Return the ``KVCacheAccess`` flags that tell vLLM how the connector accesses KV memory.
 
-    The ``gpudirect`` setting needs the KV cache as one dma-buf. vLLM's extensible cache has an allocation per layer, so
-    ``LEGACY_IPC`` is set to disable that cache. GPU-to-GPU transfers can use the extensible cache if each allocation is one
-    physical chunk, which ``REGISTERS`` requests. NIXL over NVLink also needs an IMEX channel, so ``EXPORTS_FABRIC`` makes vLLM
-    disable the extensible cache on hosts without one.
+    From them, vLLM decides whether and how it may use its extensible KV cache, which has a separate virtual memory allocation per
+    layer. Releases without that cache do not ask for the flags.
+
+    GPU-to-GPU transfers need each allocation to be one physical chunk, which ``REGISTERS`` requests. NIXL can share such
+    allocations over NVLink only through an NVIDIA IMEX channel, so ``EXPORTS_FABRIC`` disables the extensible cache on hosts
+    without one. The ``gpudirect`` setting needs the whole cache as one dma-buf, so it sets ``LEGACY_IPC``, which always disables
+    the extensible cache.
     """
     from vllm.config.kv_transfer import KVCacheAccess
 

@@ -53,8 +53,9 @@ _ALLOCATION_MEMBERS = frozenset(
     {"get_num_skipped_tokens", "remove_skipped_blocks", "max_num_blocks_per_req", "uses_slot_mapping"}
 )
 
-# The block sizes, besides an attention backend's default, with which a block-major cache is safe. vLLM cannot split the blocks of
-# such a cache into smaller kernel blocks, and no backend needs to split blocks of these sizes.
+# If an attention backend does not support the configured block size, vLLM splits each block into smaller ones, which is
+# impossible in a block-major cache. No backend needs that for these sizes, so kvferry requests a block-major cache only with one
+# of them or with the backend's default size.
 _UNSPLIT_BLOCK_TOKENS = (16, 32, 64)
 
 
@@ -237,8 +238,9 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         case "chunk":
             blocks = replace(blocks, chunk=params.attention_chunk_size)
         case "state":
-            # The next token needs only the latest recurrent state. A state cannot be rewound, so the prefill stops one token
-            # early.
+            # The next token needs only the latest recurrent state, like a sliding window of two tokens. The decode instance must
+            # run the last prompt token itself to get its logits, and cannot undo a token in a state. The prefill instance
+            # therefore stops one token early.
             blocks = replace(blocks, window=2, is_state=True)
             num_held_back = 1
         case "ring":

@@ -6,9 +6,9 @@ from typing import Any
 
 from kvferry.workers.device.page_tables import PageTableBudget
 
-# With enable_extensible_kv_cache, vLLM leaves a safety margin of device memory free on top of its peak activation memory. The
-# margin is this fraction of that peak, but at least this many bytes. Memory outside vLLM's own budget counts toward the margin,
-# so kvferry must leave that much of it unused.
+# These mirror the safety margin of device memory that vLLM keeps free with enable_extensible_kv_cache: a fraction of its peak
+# activation memory, with a minimum in bytes. vLLM relies on memory outside --gpu-memory-utilization for that margin. kvferry uses
+# the same memory for the GPU page tables of pinned host memory, so it subtracts the margin from its budget.
 _MIN_MARGIN_BYTES = 1 << 30
 _MARGIN_FRACTION = 0.75
 

@@ -38,7 +38,10 @@ def _generate(original: Callable[..., Any], /, prompt: Any, sampling_params: Any
 
 
 def _drop_echoes(request: Any) -> None:
-    """Clear the instructions and tools that a Responses API reply would echo. The prompt has already been built from them."""
+    """Clear a Responses API request's instructions and tools, so that vLLM does not copy them into a reply that is discarded.
+
+    This does not affect the prompt, which vLLM has already built.
+    """
     if hasattr(request, "instructions") and hasattr(request, "tools"):
         request.instructions = None
         request.tools = []

@@ -54,8 +54,9 @@ class StepReaders:
 class IdleAffinity:
     """Confines the calling thread's busy-polling to one CPU core while its engine is idle.
 
-    vLLM polls for a second after each step, which on a small host competes with other engines. Idle engines therefore share the
-    last core. On two cores this cuts the time per output token by about a fifth.
+    A vLLM worker spins for a second after each step, which on a small host takes CPU time from engines that have work. Every idle
+    worker therefore pins itself to the highest-numbered core, and leaves the other cores to the busy ones. On two cores this cuts
+    the time per output token by about a fifth.
     """
 
     def __init__(self) -> None:
@@ -128,8 +129,9 @@ def _find_queues() -> list[Any]:
 def _block(condition: Any, timeout_ms: float | None = None) -> None:
     """Block until the writer of a vLLM message queue signals a new message, instead of busy-polling the queue.
 
-    ZeroMQ can drop a signal that closely follows another. The wait therefore lasts at most as long as the time that has passed
-    since the last message. It is thus short exactly when a signal may have been dropped.
+    ZeroMQ can drop a signal that closely follows another, so the wait needs a timeout, after which vLLM checks the queue again.
+    The timeout is the time since the last message. It is thus short just after a message, when a signal can be lost, and grows
+    while the queue is idle.
     """
     age_ms = 1e3 * (time.monotonic() - condition.last_read)
     type(condition).wait(condition, math.ceil(max(0, age_ms if timeout_ms is None else min(age_ms, timeout_ms))))

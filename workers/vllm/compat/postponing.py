@@ -15,9 +15,11 @@ _UNRESTRICTED = {"has_failed_kv_load": False, "prefix_cache_hit_limit": None}
 
 
 class PostponedRequests:
-    """Clears ``skip_reading_external_kv`` on requests that the connector postpones, while vLLM schedules one step.
+    """Temporarily clears ``skip_reading_external_kv`` on the requests that the connector wants vLLM to keep waiting.
 
-    vLLM would otherwise schedule them anyway. The caller must keep postponing them in that step, because they may not load KV.
+    The connector postpones a request by returning None from ``get_num_new_matched_tokens``, which vLLM ignores if that flag is
+    set. Until :meth:`restore` sets the flag again, the connector must keep returning None for these requests. If it reported a
+    hit, vLLM would load KV that they must not use.
     """
 
     def __init__(self) -> None:

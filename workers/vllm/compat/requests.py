@@ -105,10 +105,11 @@ def may_chain_block_copies(pool: BlockPool) -> bool:
 
 
 def unchain_block_copies(step: Step) -> None:
-    """Make each copy-on-write of a step read a block that no other one writes.
+    """Rewrite a step's chained copy-on-write block copies, A to B and B to C, so that both read from A.
 
-    With partial prefix hits, a request can hit on the copy that another request gets in the same step. vLLM runs all copies at
-    once, so the second would get wrong KV, which would then be stored and handed off.
+    vLLM copies a cached block for a request that hits only part of it, and a second request of the same step can hit on that
+    copy. All copies run at once, so C could be read from B before B is filled. The connector would then store and hand off that
+    wrong KV.
     """
     origins: dict[int, int] = {}
     for index, copy in enumerate(getattr(step, "kv_cache_block_copies", None) or ()):
@@ -148,9 +149,10 @@ def can_store(request: Request) -> bool:
 
 
 def mark_junction(request: Request, num_tokens: int) -> None:
-    """Have vLLM save the recurrent state after ``num_tokens`` tokens.
+    """Have vLLM save the request's recurrent state after ``num_tokens`` tokens.
 
-    This sets the field with which vLLM marks the point where a prompt diverges from a cached prefix.
+    vLLM saves a state where a prompt diverges from a cached prefix, and keeps that position in ``shared_prefix_boundary``. This
+    advances that field to ``num_tokens``, and does nothing in releases that lack it.
     """
     if hasattr(request, "shared_prefix_boundary"):
         request.shared_prefix_boundary = max(request.shared_prefix_boundary, num_tokens)

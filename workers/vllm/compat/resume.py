@@ -211,8 +211,9 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
         logprobs.logprobs.append(_build_logprobs(position))
     if output.prompt_logprobs is not None:
         logprobs.prompt_logprobs = [*map(_build_logprobs, output.prompt_logprobs)]
-    # Replay an output that ended at a stop string without its finish reason. The detokenizer finds the string itself, and would
-    # skip the last token if it were given the reason.
+    # If the output ended at a stop string, do not pass its finish reason on. Given the reason "stop", vLLM's detokenizer takes
+    # the last token for a stop token and leaves its text out. Without a reason, it decodes all tokens, finds the stop string and
+    # ends the request itself.
     has_stop_string = output.finish_reason == "stop" and isinstance(output.stop_reason, str)
     finish_reason = FinishReason[output.finish_reason.upper()] if output.finish_reason and not has_stop_string else None
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)

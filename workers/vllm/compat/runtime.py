@@ -212,8 +212,9 @@ def fail_calls_on_exit(client: Any) -> None:
 def can_repeat_step(engine: VllmConfig) -> bool:
     """Return whether vLLM recomputes a running request correctly after a step has read KV that failed to load.
 
-    The scheduler rewinds the request. But with asynchronous scheduling the next step has already started, and the V2 model runner
-    keeps its own count of computed tokens on the device, which it never rewinds.
+    vLLM's scheduler recovers by lowering the request's count of computed tokens. That does not work, and the result is False, in
+    two cases. With asynchronous scheduling, the next step has already started from the bad KV. The V2 model runner keeps its own
+    count on the device, which it never lowers.
     """
     return not (engine.scheduler_config.async_scheduling or getattr(engine, "use_v2_model_runner", True))
 

@@ -105,8 +105,10 @@ class Queues:
         """Put a dequeued request at the head of vLLM's waiting queue, or with priority scheduling just ahead of ``leader``.
 
         ``leader`` is a request that migrates to another instance, and ``request`` is the prefill request that hands its KV off.
-        ``request`` overtakes waiting requests that already hold blocks only while ``leader`` is running. Otherwise it could block
-        them while waiting forever for their blocks.
+
+        While ``leader`` is running, ``request`` can share its blocks, and so also goes ahead of the waiting requests that already
+        hold blocks. If ``leader`` is not running, ``request`` stays behind those. It might need their blocks, which they could
+        never free while it blocks the head of the queue.
         """
         request.priority = leader.priority
         request.arrival_time = math.nextafter(leader.arrival_time, -math.inf)

@@ -27,7 +27,8 @@ _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to de
 # The name of the engine core's added method that reports pending hand-offs. The API server calls it by this name.
 _HAS_HANDOFFS = "kvferry_has_handoffs"
 # How long a stopping API server waits for an engine core to say whether it has pending hand-offs. A core responds between two
-# steps and runs no router's request by then, so a slower one counts as hung.
+# steps, and routers' requests have drained by then, so no long step should delay it. A core that takes longer is treated as hung,
+# and the shutdown proceeds.
 _CORE_SECONDS = 10.0
 
 _coordinator_mains: list[Callable[..., None]] = []

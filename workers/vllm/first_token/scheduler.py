@@ -1,7 +1,7 @@
-"""Decides whether a request uses the first token that came with its hand-off, and adds that token to a step's outputs.
+"""Decides whether a decode request uses the first token that its prefill instance sampled, and adds it to a step's outputs.
 
-It decides once all ranks have the KV. By then the hand-off has proved that both instances have the same weights, adapter and
-prompt, and no load can fail after the client has seen a token.
+The decision waits until all ranks have received the KV, so that no load can fail after the client has seen the token. A hand-off
+succeeds only between instances with the same weights, adapter and prompt, so those need no further check.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class FirstTokens:
     def end_loads(self, output: ConnectorOutput) -> None:
         """Decide, for each hand-off that has ended, whether to use the prefill instance's first token.
 
-        Apply the ranks' reports first, because they carry the tokens and any change of weights.
+        The caller must first process the ranks' reports from the same step. They deliver the tokens, and reveal any weight update
+        that would make a token unusable.
         """
         for req_id in output.finished_recving or ():
             if (candidate := self._candidates.pop(req_id, None)) is None:

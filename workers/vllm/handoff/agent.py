@@ -163,9 +163,10 @@ class TransferAgent(Runtime):
             prefix.give_up()
 
     def note_step(self) -> None:
-        """Record a device event before a step queues its kernels, so that later transfers can overlap the step.
+        """Record a device event that marks the end of all earlier steps' kernels, before this step queues its own.
 
-        Call this after starting the step's own loads.
+        A transfer that starts during the next step, and does not touch this step's blocks, waits only for that event and so can
+        overlap this step. Start this step's own loads first, because they need the previous event, which this call replaces.
         """
         self._loads.note_step()
 

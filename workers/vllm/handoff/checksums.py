@@ -55,8 +55,9 @@ class ChecksumOffer:
 def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], None]) -> Incoming:
     """Return a transfer that fetches vLLM's KV checksums for ``load`` from the prefill instance, into its ``metadata``.
 
-    Start it only after the KV has arrived. A prefill instance with checksums enabled has registered their hand-off by then, so
-    the request can fail at once, instead of waiting, if there is no such hand-off.
+    The prefill instance offers the checksums as a second hand-off. This request does not wait for that hand-off to appear, so
+    that it fails at once if the prefill instance has checksums disabled. Start it only after the KV has arrived, when the second
+    hand-off is certain to exist if they are enabled.
     """
     source = load.source
     request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)

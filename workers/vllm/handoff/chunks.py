@@ -4,14 +4,14 @@ vLLM frees the blocks of an aborted or preempted request at once, and may zero t
 therefore takes its own references, called a hold, on those blocks until every rank has reported that its transfers are done with
 them.
 
-Decode ranks can request a prompt's finished blocks from its first step on, but the scheduler holds all of them only from its last
-step on. Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each KV
-cache group's last block is sent only after the last step: if the prefill is abandoned earlier, no load can complete, whatever it
-has read.
+Decode ranks can read a prompt's finished blocks from its first step on, but the scheduler holds all of them only from its last
+step on. If it held them earlier, preempting the prefill would free no memory, and a paused engine would never become idle. A
+decode rank may thus read reused blocks of an abandoned prefill, but never uses that data: its load cannot complete without each
+KV cache group's last block, which is sent only after the last step.
 
 vLLM also frees all blocks of a failed load, before it recomputes the prompt. If a peer may still write to them from its GPU, the
-rank asks for a hold in the step in which it reports the failure. Those blocks have no hash yet, so the prefix cache never finds
-them.
+rank asks for a hold in the step in which it reports the failure. No other request can hit on those blocks meanwhile, because vLLM
+adds loaded blocks to its prefix cache only after a success.
 """
 
 from __future__ import annotations
@@ -188,7 +188,8 @@ class StagingPlanner:
         abandoned = []
         for req_id, attempt in list(self._started.items()):
             is_preempted = attempt.request.num_preemptions != attempt.num_preemptions
-            # vLLM rewinds a request if another connector's synchronous load fails. KV that was already offered may then be wrong.
+            # If another connector's synchronous load fails, vLLM lowers the request's num_computed_tokens to compute those tokens
+            # again. Decode ranks may already have read the invalid KV, so abandon the hand-off as after a preemption.
             is_rewound = not attempt.is_offered and attempt.request.num_computed_tokens < attempt.num_scheduled
             if is_preempted or is_rewound or req_id not in prefills:
                 del self._started[req_id]

@@ -9,7 +9,8 @@ __all__ = ["IdleSteps"]
 # An engine with requests stops spinning only after this many consecutive empty steps, because pipeline parallelism and
 # asynchronous scheduling put a few empty steps between full ones.
 _MIN_IDLE_STEPS = 4
-# A pause between empty steps delays noticing that a load has ended. It is limited to this fraction of the time already waited.
+# An engine that only waits for KV sleeps between its empty steps to save CPU, and so notices the end of a load late. Each sleep
+# is at most this fraction of the time already waited, which keeps the added latency small relative to the load.
 _PAUSE_FRACTION = 0.02
 _MIN_PAUSE_SECONDS = 0.002
 _MAX_PAUSE_SECONDS = 0.25

@@ -79,8 +79,9 @@ class Offers:
     """
 
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
-        # Each rank tells its sidecar when it starts a prefill, so that decode ranks can request the KV. The router waits only for
-        # rank 0 to do so. The other ranks may therefore delay that message, to batch it with later ones.
+        # Each rank tells its sidecar when it starts a prefill, so that decode ranks can request the KV. Rank 0's message is
+        # urgent, because the router waits for it to learn that the prefill has started. The other ranks send theirs together with
+        # their next message, which saves the sidecar a wake-up.
         self._defers_offers = cache is not None and rank > 0
         self._offers_checksums = rank == 0
         # If set, the hand-off of a whole prompt stays open until the prompt's first sampled token has been sent too.
@@ -190,8 +191,9 @@ class Offers:
     # --- callbacks that the hand-off engine runs ----------------------------------------------------------------------
 
     def _begin(self, plan: StepPlan, queued: DeviceEvent | None) -> None:
-        # Withdraw the hand-offs of preempted prefills, to avoid a deadlock. A decode instance that kept blocks allocated for one
-        # could lack room for other hand-offs, which must finish before the preempted prefill has room to resume.
+        # Fail the hand-offs of preempted prefills, so that their decode instances stop waiting. Waiting could deadlock: the
+        # blocks reserved for this prompt may leave a decode instance no room to fetch other finished prompts, whose KV then stays
+        # here and leaves no room to resume the preempted prefill.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
             # Never report an aborted or preempted prefill to vLLM as finished sending. vLLM has already freed its blocks, and
@@ -256,8 +258,8 @@ class Offers:
         for shard, out in enumerate(prefill.offers):
             blocks = self._shards.blocks(chunk.blocks, shard)
             if self._cache is None:
-                # The sidecar can read this KV cache in place, through shared memory. `prefetch`, which otherwise copies blocks to
-                # staging buffers, then only marks them as ready to send.
+                # The KV cache is in the sidecar's shared memory, so nothing has to be staged. For such a cache, `prefetch` copies
+                # nothing, and only tells the sidecar that the blocks are ready to send.
                 self._sender.prefetch(out, chunk.first, blocks, after, [])
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
@@ -273,10 +275,10 @@ class Offers:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # The sidecar normally learns of the prompt's last blocks only once they are computed, or it would batch them with
-                # earlier blocks and delay those. If the hand-off reshards KV, it learns of them at once, which gives the decode
-                # rank time to plan their transfer. That delays nothing, because such a rank requests the earlier blocks
-                # separately.
+                # If earlier chunks of the prompt are available, announce these last blocks to the sidecar only once they are
+                # computed. It could otherwise request both in one GPU-to-host copy, and the earlier chunks would wait for this
+                # step. A decode rank that reshards KV (needs_pieces) requests the earlier chunks separately anyway, so it is told
+                # at once, and can plan the transfer while the step runs.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -299,7 +301,8 @@ class Offers:
                     self._sender.withdraw(out, error)
             prefill.prompt = prompt
             return prefill
-        # Withdraw any earlier attempt at this prefill. One exists only if it was preempted after its last step had started.
+        # If vLLM has preempted and restarted this prefill, withdraw the earlier attempt's hand-off, whose blocks vLLM has freed.
+        # It can still be open here only if the preemption came after that attempt's last step had started.
         self._withdraw(prefill, may_return=True)
         is_repeat = prefill is not None
         cache = self._cache

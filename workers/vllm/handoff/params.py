@@ -128,8 +128,9 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    # If the decode request was sent before its prefill finished, ignore remote_tokens. The router has then copied these
-    # parameters from another prompt's response.
+    # remote_tokens says how many tokens the prefill instance has computed. Ignore it if the router sent this decode request
+    # before the prefill finished. The router had no response for this prompt yet, and reused the parameters of an earlier one, so
+    # the count belongs to another prompt.
     tokens = tokens if isinstance(tokens, int) and not early else 0
     engine = params["remote_engine_id"]
     transfer = RequestId(params[name])

@@ -1,9 +1,11 @@
 """Decides how much of a prefill's cached prefix can be sent before the steps in flight have run. Pure (no I/O).
 
-vLLM lists a block as cached as soon as it has scheduled the step that fills it. A prefix can therefore include blocks that
-another request writes in the same step, or in the previous one, which may still be running. Both requests then have the same
-chained block hash at the token where that write begins. An asynchronous load needs no care: its blocks are cached only once it
-has succeeded on all ranks.
+vLLM lists a block as cached as soon as it has scheduled the step that fills it. A prefix cache hit can therefore include blocks
+that another request writes in the same step, or in the previous one, which may still be running. To detect that, this module
+records the prefix hash of the first block that each request writes in those steps. If a new prompt has the same hash at that
+position, only the tokens before the write may be sent early.
+
+Asynchronous KV loads are not tracked, because vLLM caches their blocks only once they have succeeded on all ranks.
 """
 
 from __future__ import annotations
@@ -76,17 +78,18 @@ class StepWrites:
         writes = []
         for req_id, num_tokens in step.num_scheduled_tokens.items():
             request = requests[req_id]
-            # The step may start writing KV before num_computed_tokens, so start at the request's last known token at the latest.
-            # With asynchronous scheduling, that count includes draft tokens that may yet be rejected, whose positions are then
-            # written again.
+            # Find the first token whose KV this step may write. That is normally num_computed_tokens. With asynchronous
+            # scheduling, however, that count includes draft tokens that may yet be rejected, and this step would then rewrite
+            # their positions. So go back to the request's last confirmed token if that is earlier.
             first = min(request.num_computed_tokens, request.num_tokens - 1)
             index = first // self._hash_tokens
             # Skip a request that completes no block in this step, because other requests can hit only on complete blocks.
             if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:
                 continue
             if hashes := request.block_hashes:
-                # The written block is identified by its prefix cache hash. It has none yet if its last token is still being
-                # sampled, so use the request's latest hash then, which every prompt that shares the block has too.
+                # Record the written block's prefix cache hash, to recognize new prompts that hit on this block. If the block's
+                # last token is still being sampled, it has no hash yet, so use that of the latest block that has one. No hit is
+                # missed, because a prompt that shares a block also shares all blocks before it.
                 index = min(index, len(hashes) - 1)
                 writes.append(_Write(first, index, hashes[index]))
             else:

@@ -1,7 +1,9 @@
-"""Gives weights that were copied from a live peer (``--load-format model_share``) the identity that they have there.
+"""Identifies weights that vLLM has copied from a running peer (``--load-format model_share``), so that their KV can be shared.
 
-The model's files say nothing about them: vLLM compares only the files' headers, which fine-tuning does not change, and the peer
-may have been updated since it started. So the peer labels its weights, and a checksum proves that the label fits the copy.
+Hashing the local checkpoint would not identify them. vLLM accepts any peer whose files have the same headers, as a fine-tuned
+model's do, and the peer may have been updated since it started. The peer therefore attaches a label to its weights, with their
+identity and a checksum of its parameters. The copying engine adopts that identity if its own parameters have the same checksum,
+and refuses to start if they do not.
 """
 
 from __future__ import annotations

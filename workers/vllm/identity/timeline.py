@@ -59,8 +59,8 @@ class ModelTimeline:
 
     def __init__(self) -> None:
         # The ranks' reports of new weights or adapters, kept until the scheduler processes the output of the first step that they
-        # affect. Each is paired with the number of the latest step scheduled when it arrived, up to which steps may reuse KV of
-        # the old weights.
+        # affect. Each is paired with the number of the last step that was scheduled before the report arrived. The scheduler
+        # planned the steps up to that one without knowing of the change, so they may reuse KV of the old weights.
         self._pending: list[tuple[ModelChange, int]] = []
         # The digest of the weights that each rank has loaded, keyed by LoRA adapter ID (0 for the base model) and then by rank.
         self._rank_names: dict[int, dict[int, str]] = {}

@@ -143,8 +143,9 @@ class WeightWatcher:
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:
-            # The weights are now identified by tensor checksums or an operator's version, and not by checkpoint files. The KV
-            # fingerprint therefore includes only the hash of config.json, instead of the hash of those files.
+            # The checkpoint files no longer describe the loaded weights, so only the hash of config.json goes into the
+            # fingerprint that peers compare. KV of different weights still stays apart, because their identity (tensor checksums
+            # or an operator's version) is hashed into store keys and hand-off digests.
             self.revision = self.checkpoints.config.revision
 
     def _identify(self) -> WeightIdentity:
@@ -226,8 +227,8 @@ class WeightWatcher:
 
     def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
         wake_up(tags)
-        # Check the weights again after every wake_up call, even one that wakes only the KV cache. RL trainers wake the weights
-        # first, write new parameters, and then wake the KV cache.
+        # Check the weights again after every wake_up call, even one that wakes only the KV cache. RL trainers wake the weights,
+        # overwrite them in place, and then wake the KV cache, so that second call may be the only sign of the update.
         self._may_have_changed = True
         if tags is None or "weights" in tags:
             self._is_asleep = False
@@ -275,9 +276,9 @@ class WeightWatcher:
             # model. The weights keep their identity, because a draft model cannot change the output.
             finish(*args, **kwargs)
             return
-        # Finishing the update would clear the parameters' checksum from before the update, so save and restore it. It still
-        # exists only if the update never called load_weights, and is then needed to detect whether the update wrote to the
-        # parameters directly.
+        # _baseline is a checksum of the parameters from before the update. If it is still set, the update never called
+        # load_weights, and comparing with it is the only way to tell whether the parameters were written directly.
+        # _changing_weights() clears it, so save and restore it.
         baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)

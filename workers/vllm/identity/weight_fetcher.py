@@ -25,7 +25,8 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
 
         The result has either a ``handle`` with which other engines can fetch the same weights, or an ``error``.
 
-        A failed fetch does not raise, because vLLM would then leave the other ranks' responses in their queues.
+        A failed fetch is returned instead of raised. vLLM stops reading the ranks' responses at the first exception, and would
+        mistake the unread ones for the responses to its next RPC.
         """
         if socket_dir is None:
             return {"error": "kvferry_fetch_weights needs a sidecar. Set socket_dir."}

@@ -1,7 +1,8 @@
 """Derives each rank's weight identity from its updates, and combines the ranks' identities in the scheduler. Pure (no I/O).
 
-Weights change in the workers, and the scheduler learns of that only after the next step. Each step therefore carries the
-:class:`WeightView` with which it was planned. A rank whose weights have changed since then shares none of that step's KV.
+Weights change in the workers, and the scheduler learns of that only after the next step. It may thus plan a step's hand-offs and
+store keys for weights that are gone. Each step therefore says which of each rank's weight reports the scheduler had seen
+(:class:`WeightView`). If a rank's weights have changed since that report, it fails the step's hand-offs and store accesses.
 """
 
 from __future__ import annotations

@@ -185,8 +185,9 @@ class PackedCredits:
         # The batches that fetch all KV that is still missing when the prefill ends. It is reset to None, to be planned again,
         # whenever some of that KV is requested early, while the prefill still runs.
         self._last: deque[Credit] | None = deque(whole)
-        # Limit how many times KV is fetched while the prefill still runs. The n-th such fetch multiplies the field
-        # ``num_segments`` of its requests by n (n + 1), and the protocol caps that field at MAX_BLOCKS.
+        # Limit the number of rounds in which KV is fetched while the prefill still runs. Each request declares its share of the
+        # hand-off as 1 / num_segments, and the shares shrink with each round so that their sum stays below 1: round n multiplies
+        # num_segments by n (n + 1). Too many rounds would exceed the protocol's limit on that field, MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -248,8 +249,9 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            # The prefill rank's sidecar expects more requests for a hand-off until it has seen the one with the number
-            # ``num_segments - 1``. Skip numbers if necessary, so that the load's last request gets that number.
+            # This rank's sidecar regards a hand-off as unfinished until it has forwarded the request numbered
+            # ``num_segments - 1``. If KV was fetched in several rounds, num_segments can exceed the actual number of requests, so
+            # the final round skips numbers to end on that one.
             if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)

@@ -14,8 +14,8 @@ from kvferry.workers.vllm.compat.scheduling import Queues, is_queued, is_running
 from kvferry.workers.vllm.compat.types import Request
 
 # When a request migrates to another instance, an extra prefill request hands its KV off. The migrating request may be preempted
-# at most this many times to free a batch slot for that prefill. Once may not be enough, because the prefill cannot take the slot
-# while its store lookup is pending.
+# at most this many times to free a batch slot for that prefill. Once may not be enough: while the prefill waits for its KV store
+# lookup, vLLM skips it and can give the slot to another request.
 _MAX_PREEMPTIONS = 3
 
 
@@ -77,8 +77,9 @@ class MoveHandoffs:
 
     def _preempt_one(self, moves: list[_Move]) -> None:
         for move in moves:
-            # Preempting a migrating request helps only if the prefill request that hands off its KV can find that KV in the
-            # prefix cache. It cannot if their cache salts differ, which happens when a weight update has made the KV stale.
+            # Preempt a migrating request only if its KV can still be handed off afterwards. The prefill request that does so
+            # takes the KV from the prefix cache, which needs equal cache salts. They differ after a weight update, because the
+            # connector then gives running requests a random salt to hide their stale KV.
             is_stale = move.moving.cache_salt != move.prefill.cache_salt
             is_cached = may_reuse_kv(move.moving) and not is_stale
             if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:

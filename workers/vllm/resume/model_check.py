@@ -123,8 +123,9 @@ class ModelCheck:
                 continue
             output.kv_transfer_params = (output.kv_transfer_params or {}) | encode(reports[req_id])
             self._unreported.discard(req_id)
-            # Once one sample of a resumed response has a new token here, the previous instance ends all its samples. From then
-            # on, none of them may be refused for having other weights, because it would have no instance left to run on.
+            # Stop comparing weights for all ``n`` samples of this resumed response. As soon as one of them emits a token here,
+            # the router ends the whole response on the previous instance. If this engine refused another sample after that, the
+            # sample would have no instance left to run on.
             if req_id in self._unproven:
                 order = self._sequences[req_id].order
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}

@@ -139,7 +139,11 @@ def _digest_vocabulary(tokenizer: Any) -> str:
 
 
 def _digest_watermark(config: Any) -> str:
-    """Identify a ``WatermarkConfig``. Its key is a secret, so the hash is slow and too short to determine the key."""
+    """Hash vLLM's text watermarking settings, so that an instance that resumes a request can compare them with its own.
+
+    They include a secret key, and the hash leaves this process. The hash is therefore slow, to make guessing expensive, and has
+    only 32 bits, so that it does not single out one key.
+    """
     if config is None:
         return ""
     salt = repr([getattr(config, name, None) for name in _WATERMARK_FIELDS]).encode()

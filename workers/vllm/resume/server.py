@@ -86,7 +86,10 @@ class ServerAdapter:
         return []
 
     def can_record(self, path: str) -> bool:
-        """Return whether responses on ``path`` can be resumed. One that calls the server's own tools would call them again."""
+        """Return whether responses on the HTTP ``path`` can be resumed on another instance.
+
+        Those of the Responses API cannot if vLLM has a tool server, because the other instance would run their tool calls again.
+        """
         return not (path.endswith(_RESPONSES) and getattr(self._state.args, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
@@ -104,8 +107,8 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # The snapshot names one set of model weights for all ``n`` samples, and later samples in this loop override earlier ones.
-        # Running samples therefore go last, because their weights are the most recent.
+        # The snapshot records a single weight identity for all ``n`` samples, and each advance() call overwrites it with that of
+        # the sample's last token. Process running samples last, because a finished one may have ended before a weight update.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
@@ -259,8 +262,9 @@ class ServerAdapter:
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
-        # This sample had already finished on the previous instance, but close the output stream only if all ``n`` samples have.
-        # For a non-streaming request with several samples, a missing result means that others are still unfinished.
+        # The replay has finished this sample, so the engine will produce no output that closes the request's stream. Close it
+        # here if all ``n`` samples have finished. For a non-streaming request with several samples, vLLM returns a result only
+        # with the last one, so no result means that others are unfinished.
         if result.finished if result else state.parent_req is None:
             compat.end_results(state)
         return False

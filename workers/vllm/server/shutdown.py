@@ -24,8 +24,8 @@ def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> async
     gate = guard_api_server(num_servers)
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        # vLLM is about to stop its engine processes with SIGTERM, so they must stop deferring that signal. They would still be
-        # deferring it if this shutdown was started by SIGINT.
+        # kvferry makes the engine's processes defer SIGTERM until this gate opens, normally after a drain. A shutdown by SIGINT
+        # skips the drain, so open the gate here, before vLLM tries to stop those processes with SIGTERM.
         gate.open()
         original(*args, **kwargs)
         if not ends_requests_at_shutdown(client):

@@ -79,7 +79,9 @@ class Chains:
     def find_max_hit(self, num_tokens: int) -> int:
         """Return a prompt's longest possible hit, in units of ``unit_tokens`` tokens.
 
-        A hit can cover the whole prompt only with full attention, where vLLM can go back and recompute the last token.
+        vLLM must run the prompt's last token to get its logits. With full attention, it can load the whole prompt and then
+        recompute that token. A sliding window or recurrent state cannot be rewound like that, so with those the hit must end
+        before the last token.
         """
         return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
@@ -109,7 +111,8 @@ class Chains:
 
         A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
 
-        They are in token order, so that the blocks which an earlier boundary has already stored come first.
+        The blocks are sorted by token position. A window can overlap one that was stored for an earlier boundary, and this order
+        puts the shared blocks at the start of the list, where a write can skip them as an already stored prefix.
         """
         entries = {
             Entry(number, position)
@@ -143,10 +146,11 @@ class Chains:
         return tuple(keys)
 
     def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
-        """Return the store keys of ``entries``, given the hash of each of the prompt's ``units`` of tokens.
+        """Return the store key of each block in ``entries``, given the prefix hash of each of the prompt's ``units`` of tokens.
 
-        A unit is the fewest tokens that fill whole blocks in every KV cache group. Its last full-attention block has the unit's
-        hash itself as its key, because routers look prefixes up by these hashes.
+        A unit is the fewest tokens that fill whole blocks in every KV cache group, so it can have several blocks. A block's key
+        hashes the unit's hash with the block's group and offset. The unit's last full-attention block instead uses the unit's
+        hash unchanged, so that routers, which compute only those hashes, can look the prefix up.
         """
         keys = []
         for group, position in entries:
@@ -154,23 +158,27 @@ class Chains:
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            # Tag the keys of sliding-window and recurrent-state blocks, so that the store does not list them as prompt prefixes.
-            # For a model with only recurrent states, no key is tagged, or operators would see an empty list of stored prefixes.
+            # Operators can list the prompt prefixes in the store. Sliding-window and recurrent-state blocks are not prefixes of
+            # their own, so their keys get a tag that hides them from that list. A model with only recurrent states has no other
+            # blocks to list, so its keys stay untagged.
             keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
 
     def get_anchor(self, units: Sequence[BlockKey], boundary: int) -> BlockKey | None:
         """Return the key of the last full-attention block before ``boundary``, or None if the model has only recurrent states.
 
-        The store links the sliding window or recurrent state at that position to this block. A boundary is a position in the
-        prompt, in units of ``Chains.unit_tokens`` tokens.
+        The connector sends this key with its requests for the sliding window or recurrent state at ``boundary``. It tells the
+        sidecar which prefix they belong to, and so which peers may have them. A boundary is a position in the prompt, in units of
+        ``Chains.unit_tokens`` tokens.
         """
         return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
         """Return one block to probe for each prefix length from ``min_boundary`` to ``max_boundary`` units of ``unit_tokens``.
 
-        If the store has that block, it probably has the whole sliding window or recurrent state for that prefix.
+        A stored prefix is usable only with the sliding window or recurrent state at its end. To find candidates cheaply, a lookup
+        checks only the last block of each window or state, which this returns. Its other blocks were written with it, and are
+        probably still stored too.
         """
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
         return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]

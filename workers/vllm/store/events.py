@@ -81,9 +81,10 @@ class RankBlockTracker:
                 self._changes.append(block)
 
     def evicted(self, keys: Iterable[BlockKey], held: Collection[BlockKey]) -> None:
-        """Queue eviction events for ``keys``.
+        """Queue the KV events that report the store's eviction of the blocks ``keys``.
 
-        Keys in ``held`` are skipped. A request is using those blocks, so they have been stored again since the eviction.
+        Keys in ``held``, which requests currently lease, are skipped. Leased blocks cannot be evicted, so the sidecar's notice
+        for such a key is outdated, and the block has been stored again since.
         """
         for key in keys:
             if key in self._names and key not in held:

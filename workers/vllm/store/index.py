@@ -310,10 +310,12 @@ class _Index:
     async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
         """Extend a store hit with blocks that earlier kvferry releases stored under the prefix hashes ``units``.
 
-        Those hashes omit the tokens after a block, on which a draft model's KV depends. The last matching blocks may thus have
-        wrong draft KV, and are normally left out. The exception is a model that needs a stored sliding window or recurrent state
-        at the end of the hit, if the shortened hit has none. Using the last blocks is then better than losing the prefix, because
-        wrong draft KV cannot change the output.
+        A draft model's KV for a block depends on the tokens after it, which those hashes do not cover. The last matching blocks
+        may thus come from a prompt that continued differently, so the hit normally stops short of them.
+
+        Some models also need a stored sliding window or recurrent state at the end of the hit. If the shortened hit has none, the
+        last blocks may be used after all. That is better than losing the prefix, because wrong draft KV only lowers the
+        acceptance rate and cannot change the output.
         """
         chains = self._chains
         # Start the lookup at a multiple of RUN_BLOCKS. Object storage keeps that many blocks per object, and finds an object only
@@ -439,9 +441,10 @@ class _Index:
                 self._publish(prompt, first)
 
     async def _release(self, prompt: _Prompt) -> None:
-        """Release a prompt's blocks, retrying until a stalled sidecar responds.
+        """End the leases on a prompt's blocks in the store, retrying until a stalled sidecar responds.
 
-        Windows and states are released before the full-attention blocks, so that they are evicted first.
+        Blocks that are released earlier are evicted earlier. Sliding windows and recurrent states therefore go first, because
+        they are useless without the full-attention blocks before them.
         """
         try:
             for part in reversed(prompt.parts.values()):

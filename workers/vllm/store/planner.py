@@ -336,9 +336,9 @@ class StorePlanner:
                 self._ready.append((prompt, answer.part))
             if answer.part == CHAIN:
                 hits = {each.hit for each in answers.values()}
-                # The ranks' store pools may report hits of different lengths, and normally the shortest applies. With sliding
-                # windows or recurrent states, unequal lengths mean no hit at all, because each pool has leased the window or
-                # state only at the end of its own hit.
+                # All ranks must load the same prefix, so if their store pools report hits of different lengths, the shortest
+                # applies. With sliding windows or recurrent states, there is then no hit at all: a pool with a longer hit has
+                # leased the window or state at the end of that hit, and not the one that the shorter prefix needs.
                 prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)
                 prompt.num_written = min(each.num_cached for each in answers.values())
 

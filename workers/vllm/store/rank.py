@@ -151,8 +151,9 @@ class RankStore(Session):
     def read(self, copies: Iterable[Copy], step_start: DeviceEvent | None = None) -> None:
         """Start copying stored blocks into the engine's cache.
 
-        ``step_start`` is the device event before the last non-empty step. A read that may overlap that step waits only for this
-        event.
+        A copy normally waits for all queued kernels, which may still use its destination blocks. If the scheduler knows that the
+        running step does not use them (``overlaps_step``), the copy waits only for ``step_start``, the device event recorded
+        before that step's kernels.
         """
         queued = self._copier.device.record_event()
         for copy in copies:

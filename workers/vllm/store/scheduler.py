@@ -29,8 +29,8 @@ from kvferry.workers.vllm.store.tails import Tails
 
 __all__ = ["StoreScheduler"]
 
-# The scheduler waits this long per step for store lookups, which take 1 ms for a short prompt. A request whose lookup misses a
-# step must wait for that whole step.
+# The scheduler blocks for up to this long per step for the results of store lookups, which take 1 ms for a short prompt. That is
+# worthwhile because a request without a result cannot join the step, and is delayed by the step's whole duration.
 _WAIT_SECONDS = 0.005
 # For prompts of at least this many tokens, the scheduler blocks longer for the result of a store lookup. Their lookups are
 # slower, and putting the request off to the next step is costly, because vLLM would repeat its own prefix cache search.
@@ -121,9 +121,9 @@ class StoreScheduler:
             return
         self._accesses.update(accesses)
         attached = {rank: access for rank, access in self._accesses.items() if access is not None}
-        # Remember each rank's last store pool even after the rank detaches, so that the pool still gets the calls that free this
-        # engine's blocks. A sidecar normally frees them on a detach, but a stalled one may never notice that the rank left and
-        # returned.
+        # Remember each rank's last store pool even after the rank detaches, so that the scheduler can still tell that pool to
+        # free this engine's blocks. A sidecar normally frees them itself when it sees the detach. But if it was stalled until the
+        # rank attached again, it may never see one, and the blocks would leak.
         self._latest.update(attached)
         firsts = {access.pool: (rank, access) for rank, access in sorted(self._latest.items(), reverse=True)}
         sizes = Counter(access.pool for access in attached.values())
@@ -218,8 +218,9 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        # Find how much of the sequence was already stored as its prompt. With vLLM's streaming input, the prompt grows after the
-        # request has arrived, so that is only the part that existed at its store lookup.
+        # The output is stored only if it extends beyond the part of the sequence that was already stored with the prompt
+        # (num_covered). With vLLM's streaming input, the prompt can grow after its store lookup, and the added tokens were not
+        # stored. So use the length at the lookup in that case.
         is_streamed = getattr(request, "resumable", False)
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
@@ -278,8 +279,8 @@ class StoreScheduler:
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
         """Build the store lookup message for a request's first ``num_tokens`` tokens, or None if they cannot use the store.
 
-        If ``skips`` is True, the store fetches no blocks from peers. If it is None, the store fetches none from any slower tier,
-        which suits a lookup that only allocates room to write a finished response.
+        ``skips`` limits where the sidecar looks for blocks that are not in its memory. False allows all tiers, and True excludes
+        peers. None excludes all of them, and is for storing a finished response, whose KV the engine already has.
         """
         unit = self.chains.unit_tokens
         num_units = self.chains.count_units(num_tokens)
@@ -298,9 +299,10 @@ class StoreScheduler:
         return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
 
     def _should_wait(self, request: Request, num_cached: int) -> bool:
-        """Return whether a pending lookup can still save time for a request of which vLLM has ``num_cached`` tokens.
+        """Return whether a request should keep waiting for its store lookup, instead of computing its uncached tokens.
 
-        A lookup can take seconds, because the pool restores the whole prefix from slower tiers, even the part that vLLM has.
+        vLLM's prefix cache has ``num_cached`` of its tokens. If few remain, computing them can be faster than the lookup, which
+        may take seconds because the sidecar fetches the whole prefix from slower tiers, even the part that vLLM has.
         """
         # Wait for the store lookup without a time limit if vLLM's own prefix cache hit is short. Do so too if the model has no
         # full attention: if the request ran ahead, vLLM would free its sliding-window blocks before the lookup has allocated room

@@ -24,9 +24,11 @@ _Blocks = Mapping[Entry, KVCacheBlock]
 
 @dataclass(frozen=True, slots=True)
 class _Response:
-    """A finished response whose window ``blocks`` are held until the next step stores them.
+    """A finished response whose last sliding windows and recurrent states are written to the store in the next step.
 
-    The write must wait, because vLLM caches the last recurrent state only when it frees the request.
+    They cannot be written as the request finishes: the connector takes the state from vLLM's prefix cache, where vLLM puts it
+    only afterwards, when it frees the request. Until the write, the connector keeps references on the windows' ``blocks``, so
+    that vLLM cannot reuse them.
     """
 
     name: RequestId
@@ -42,9 +44,9 @@ class Tails:
         self._chains = chains
         self._blocks = blocks
         self._planner = planner
-        # For each decoding request, the blocks that the connector keeps allocated as they leave its sliding windows. When the
-        # response ends, the windows are stored as of its last block boundaries, and those earlier windows still include these
-        # blocks.
+        # For each decoding request, the blocks that have just left its sliding windows, which the connector keeps vLLM from
+        # freeing. When the response ends, the store saves the windows that end at its last block boundaries, not at its last
+        # token. Those windows start earlier, and so still need these blocks.
         self._edges: dict[RequestId, _Blocks] = {}
         self._responses: list[_Response] = []
 
