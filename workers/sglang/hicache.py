@@ -38,7 +38,8 @@ _KV = "kv"
 class KvferryStorage(HiCacheStorage):
     """One rank's HiCache storage backend on the kvferry store. SGLang calls it from its prefetch and backup threads."""
 
-    # Every rank writes to the store. SGLang would elect one writer for all hosts, but each host has its own store pool.
+    # Make SGLang have every rank write its pages to the store. For KV that all ranks share, it would otherwise elect one writer
+    # for the whole instance. Each host has its own store pool, so the other hosts' pools would stay empty.
     requires_rank_local_backup = True
 
     def __init__(self, config: Any, _: object = None) -> None:

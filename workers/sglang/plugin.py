@@ -22,7 +22,8 @@ from kvferry.workers.sglang.identity.weight_status import WeightStatus
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
 
-# How often SGLang checks for disconnected clients. Their requests keep their KV until then, which by default takes up to 4 s.
+# The interval at which the plugin makes SGLang check for disconnected clients. An abandoned request occupies KV memory until the
+# next check, so this is shorter than SGLang's default of 4 s.
 _DISCONNECT_SECONDS = 0.5
 
 

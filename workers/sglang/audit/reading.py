@@ -52,8 +52,8 @@ class Reading:
     def watch_slots(self) -> None:
         """Detect whether SGLang replaces the KV pages that a request has received before the audit has hashed them.
 
-        The radix cache does that if a concurrent request has cached the same prefix. The audit then reports those tokens as
-        cached instead of received.
+        If a concurrent request has cached the same prefix, the radix cache switches this request to those pages. The audit would
+        then hash KV that did not come from this request's transfer, so it reports those tokens as cached instead of received.
         """
         self.job.digest(self._compare_slots(self._prompt.slots.clone()))
 

@@ -136,10 +136,12 @@ def _find_layer(origin: Origin, index: int) -> int | None:
 
 
 def _find_compressed_layer(origin: Origin) -> int | None:
-    """Infer the model layer of a DeepSeek V4 buffer.
+    """Return the model layer to which a DeepSeek V4 buffer belongs, or None if that is unknown.
 
-    A buffer's position in SGLang's list counts one of three things: the layers with the same compression ratio, the layers of
-    this pipeline stage or, for compressor states, all layers of the model.
+    The layer is derived from the buffer's index in the SGLang list that holds it. A list of compressor states has an entry for
+    every layer of the model, so the index is the layer. A compressed KV or indexer pool lists only the layers with its
+    compression ratio, and any other list those of this pipeline stage. Their indices are translated through SGLang's
+    ``layer_mapping``.
     """
     pool = origin.pool
     holder = origin.holders[-1]

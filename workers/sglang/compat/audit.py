@@ -93,9 +93,11 @@ def gather(scheduler: Any, value: T) -> list[T]:
 
 
 class StageGather(Generic[T]):
-    """Gathers values on the first pipeline stage asynchronously.
+    """Collects one value from every pipeline stage on the first stage, in two phases.
 
-    That stage sees each request before the other stages do, so it cannot wait for their values at that point.
+    A request reaches the later stages only after the first has passed it on, so a blocking gather while the first stage handles
+    the request would deadlock. Instead, each stage contributes its value with :meth:`start`, which does not block, and the first
+    stage collects them later with :meth:`finish`.
     """
 
     def __init__(self) -> None:
@@ -144,9 +146,11 @@ def locate_prompt(scheduler: Any, request: Any, num_tokens: int | None = None) -
 
 
 def has_sent_other_pages(scheduler: Any, request: Any) -> bool:
-    """Return whether the radix cache has swapped some of a request's pages for cached ones after they may have been sent.
+    """Return whether a prefill request's current KV pages may differ from those that it sent to the decode instance.
 
-    This happens with pipeline parallelism. The pages that an audit reads are then not those that the decode side received.
+    If another request has cached the same prefix, SGLang's radix cache switches this request to those pages. With pipeline
+    parallelism, that can happen after its own pages were sent. An audit then hashes a separately computed copy, which need not
+    equal the received KV bit for bit.
     """
     return request in getattr(scheduler, "disagg_prefill_deferred_frees", ())
 

@@ -46,8 +46,9 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # SGLang reports KV as leaked unless its request is in one of the scheduler's lists. Finished requests that an audit still
-        # reads therefore go into HiSparse's list, which is unused because audits never run with HiSparse.
+        # The finished requests whose KV pages stay allocated because an audit still reads them. SGLang's leak check accepts such
+        # pages only if their request is in one of the scheduler's known lists. This list therefore poses as that of SGLang's
+        # HiSparse feature, which is free because audits never run with HiSparse.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)

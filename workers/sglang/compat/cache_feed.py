@@ -1,8 +1,9 @@
 """Carries changes of each data-parallel rank's radix cache from its scheduler to the API servers, which stream them to routers.
 
-The scheduler records the changes in a :class:`FeedLog`. An API server's request for updates is an *order*. Orders and updates are
-wrapped in ``AbortReq``, which SGLang carries in both directions, also between hosts. SGLang broadcasts an order to every
-scheduler, so one order asks for many updates, which the scheduler sends at the interval that the order states.
+The scheduler records the changes in a log (:class:`FeedLog`), and an API server subscribes to it with a message called an
+*order*. SGLang has no message type for plugins, so orders and updates are wrapped in ``AbortReq``, which it carries in both
+directions, also between hosts. Polling for each update would be costly, because SGLang broadcasts every order to all schedulers.
+One order therefore asks for many updates, which the scheduler sends at the interval that the order states.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Patches a prefill scheduler to send a prefix that HiCache loads while the rest of the prompt is computed.
+"""Patches a prefill scheduler to send a prompt's HiCache hit to the decode instance while it computes the rest of the prompt.
 
-SGLang sends a cached prefix ahead of the forward pass only if it was already on the device, and only if no other request of the
-batch loads one, because its senders cannot wait for a load. Ours start to copy once the load's event has completed.
+HiCache loads a hit from host memory to the GPU asynchronously, and SGLang's own KV senders cannot wait for that load. SGLang
+therefore sends cached prefixes ahead of the forward pass only if no request of the batch loads one. kvferry's senders can wait
+for the load's device event, so this patch lifts the restriction.
 """
 
 from __future__ import annotations

@@ -119,8 +119,9 @@ class Suspensions:
     A suspended request is taken out of SGLang's running batch. It is put back briefly whenever the scheduler handles its input
     messages, so that aborts and pauses find it.
 
-    Create this object before calling :func:`observe_orders`, which patches the same scheduler method to start hand-offs. With
-    that order of patches, a request is suspended before the first step after its hand-off has started.
+    Create this object before calling :func:`observe_orders`, which starts the hand-offs and adds their requests to ``offered``.
+    Both wrap the scheduler's input handling, and the later patch runs first. A newly offered request is thus suspended in the
+    same iteration, before another step can change its state.
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
@@ -284,8 +285,9 @@ def agree(scheduler: Any, states: Sequence[int]) -> list[int]:
 def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) -> None:
     """Patch a decode ``queue`` so that a request that moves here receives its KV from its previous decode instance.
 
-    Its KV receiver is replaced by ``create_receiver(request, offer, usual_receiver)``, where ``offer`` is the JSON that says
-    where to fetch the KV. Its bootstrap address still names a prefill instance, which recomputes the KV if a pause preempts it.
+    The request's KV receiver is replaced by ``create_receiver(request, offer, usual_receiver)``, where ``offer`` is the JSON that
+    says where to fetch the KV. That happens only once. If ``/pause_generation`` later preempts the request and discards its KV,
+    SGLang gets the KV in the usual way, from the prefill instance in the request's bootstrap address.
     """
 
     def create(original: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,7 +1,11 @@
 """Keeps the MoE expert IDs that SGLang returns as ``routed_experts`` correct when KV is loaded instead of computed.
 
-SGLang records a token's experts in a row per KV slot, and reads the rows of a request's slots when it finishes. A slot that
-HiCache has loaded, or that a decode instance has refilled after a retraction, still has the row of an earlier token.
+SGLang records a token's experts when it computes the token, in a table with one row per KV slot, and reads a request's rows when
+it finishes. Loading KV into a slot does not update the row, which then still describes the slot's previous token.
+
+For HiCache loads, the patches therefore end a request's cache hit before the first token whose experts it needs and lacks, so
+that SGLang recomputes from there. On a decode instance, they save a request's rows before a preemption (retraction), and put them
+into its final result.
 """
 
 from __future__ import annotations

@@ -161,8 +161,9 @@ class Receiver(Transfer, BaseKVReceiver):
         self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
         if 0 <= prefill_dp_rank < self.info.dp_size:
             self._ranks = self.info.addresses[prefill_dp_rank]
-        # Leave the error for poll() to raise. Failing now would drop the cached information about the prefill instance, which
-        # other waiting requests still need.
+        # There are no prefill ranks to contact. Store the error as a failed future, which fails the request at SGLang's next
+        # poll(). Failing right here would run the clean-up that deletes the instance from prefill_info_table, while other waiting
+        # requests still need that entry.
         if not self._ranks:
             self.calls.append(Future())
             self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))

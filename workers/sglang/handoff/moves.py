@@ -1,11 +1,12 @@
 """Hands the KV of a running request from one decode instance to another, so that the request can move there.
 
-The target resumes from the router's record of the output. With plain attention, the source keeps decoding meanwhile, and so gets
-ahead of that record. That is safe: the target names the tokens that it needs, later steps do not change their KV, and the source
-keeps the pages that leave its sliding windows.
+The new instance (the target) continues from the output tokens that the router has recorded, and requests the KV of exactly those
+tokens. With plain attention, the old instance (the source) keeps decoding meanwhile. That is safe, because later steps do not
+change the KV of earlier tokens, and the source does not free the pages that leave its sliding windows.
 
-Recurrent states and circular buffers cannot be read as of an earlier token. With those, the source suspends the request, and the
-router's record catches up. With speculative decoding no KV is sent, because the target would also need the last hidden states.
+Recurrent states and circular buffers are overwritten by every step. With those, the source suspends the request, so that its
+state matches the last token that the router receives. With speculative decoding no KV is sent, because the target would also need
+the last hidden states, so the KV is recomputed.
 """
 
 from __future__ import annotations
@@ -108,9 +109,9 @@ class Moves:
             self._suspensions.finish_step()
         if self._can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
-            # The new instance resumes from the tokens that this API server has received, so a recurrent state may be sent only if
-            # it includes no later token. It can include some, because the scheduler buffers tokens within a stream interval, and
-            # while they could be the start of a stop string.
+            # The new instance resumes from the tokens that the scheduler has sent to its API server, so the recurrent state must
+            # not include any later token. The scheduler may still hold some back, because of its stream interval or because they
+            # could start a stop string. In that case, try again after the next step, or offer no KV if the caller cannot wait.
             is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
             if is_ahead and may_wait:
                 return None
@@ -142,9 +143,11 @@ class Moves:
                 self._end(request)
 
     def _free_memory(self, batch: Any) -> None:
-        """If KV memory is short, cancel the outgoing KV transfers of finished or suspended requests.
+        """If the next decode step lacks KV memory, cancel the migration transfers of finished or suspended requests.
 
-        Those are not in the running batch, so SGLang cannot preempt them, and would abort the last running request instead.
+        SGLang frees memory only by preempting requests in its running batch, and aborts the last one if that is not enough. These
+        requests hold pages outside the batch. Cancelling frees the pages of the finished ones, and returns the suspended ones to
+        the batch, where SGLang can preempt them.
         """
         outside = [request for request in self._senders if self._suspensions or request.finished()]
         if outside and lacks_memory(batch):

@@ -1,7 +1,8 @@
 """Tells SGLang's HTTP process whether ``weight_version`` describes the loaded weights, without waiting for a busy scheduler.
 
-A scheduler binds an abstract Unix socket whose name includes the weight version that must not be trusted. Nothing is sent on it,
-and the kernel removes the name when the scheduler exits.
+If a weight update leaves the version unchanged, the scheduler flags that version as stale by binding an abstract Unix socket
+whose name is derived from it. The HTTP process checks a version by connecting to that name: if it can, the version is stale. No
+data is sent, so the scheduler need not respond, and the kernel clears the flag when the scheduler exits.
 """
 
 from __future__ import annotations

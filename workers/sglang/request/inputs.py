@@ -98,9 +98,10 @@ def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
 
 
 def _hash_adapter(adapter: Any, target_modules: Iterable[str]) -> str:
-    """Return a digest of the tensors that SGLang will copy to the device, and of the settings with which it applies them.
+    """Return a digest of a LoRA adapter's tensors, and of the settings with which SGLang applies them.
 
-    Each tensor is replaced by a copy, because it may map a file that is overwritten before SGLang reads it.
+    This also replaces the adapter's tensors with private copies. The originals may be memory-mapped from a file. If that were
+    overwritten before SGLang uploads them to the GPU, the weights in use would no longer match the digest.
     """
     groups = [*(layer.weights for layer in adapter.layers), adapter.embedding_layers, adapter.added_tokens_embeddings]
     applied = sorted(module for module in target_modules if any(module in name for group in groups for name in group))

@@ -42,8 +42,9 @@ def extend_aborts(app: App, manager: Any) -> App:
             prefix = _get_prefix(rid)
             for alias in [each for each in manager.rid_to_state if each.startswith(prefix)]:
                 original(alias)
-            # Also abort by prefix, to reach aliases that another API server submitted. With several API servers, SGLang passes an
-            # unknown ID on to the schedulers, which match it as a prefix.
+            # The loop above finds only the retries that this API server has submitted. To reach those of other API servers, also
+            # abort the common prefix of their IDs. With several servers, SGLang forwards an ID that it does not know to the
+            # schedulers, which abort every request whose ID starts with it.
             original(prefix)
 
     async def serve(scope: Message, receive: Receive, send: Send) -> None:

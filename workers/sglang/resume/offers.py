@@ -41,8 +41,9 @@ class Offers:
                 async with asyncio.timeout(_ANSWER_SECONDS):
                     compat.send_order(self._manager, name, state.obj.rid)
                     offer = msgspec.json.decode(await answer, type=Offer)
-                    # Output tokens pass through the detokenizer, and so arrive after the scheduler's reply. Poll for them,
-                    # because for a non-streaming request SGLang signals only the end.
+                    # Wait until this API server has all output tokens that the scheduler's reply counts. They pass through the
+                    # detokenizer process, and so can arrive after the reply. This must poll, because for a non-streaming request
+                    # SGLang sets no event until the request ends.
                     while len(state.output_ids) < offer.num_output_tokens and not state.finished:  # noqa: ASYNC110
                         await asyncio.sleep(_POLL_SECONDS)
         finally:

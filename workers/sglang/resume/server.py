@@ -253,9 +253,10 @@ def _is_client_id(rid: object, known: str) -> bool:
 
 
 def _observe_steps(state: Any, results: Results) -> None:
-    """Patch a ``ReqState`` to tell ``results`` where each engine step's output ends, so that merged steps can be split again.
+    """Patch a request's ``ReqState`` to tell ``results`` where each engine step's output ends.
 
-    A step is reported when the next one arrives, because only then can SGLang merge the two.
+    A busy API server merges the outputs of several steps, and ``results`` splits them again for SGLang's tool parsers. Only the
+    boundaries between steps matter for that, so a step is reported when the next one arrives.
     """
     # Avoid a reference cycle, which would keep the prompt in memory until the next garbage collection.
     append_text = WeakMethod(state.append_text)

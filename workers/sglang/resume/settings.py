@@ -107,9 +107,9 @@ class Settings:
         if any(grammars := [getattr(params, name, None) for name in _GRAMMARS]):
             settings["grammar"] = hash_values(grammars, self._grammar_options)
         if media is not None:
-            # Include the media's content hashes in the settings that a resuming instance must match only if the request has a
-            # media URL, whose content can change. SGLang's hashes also depend on the model's path, so they can differ between
-            # instances for equal media.
+            # A URL can yield other content when the next instance downloads it, so for a request with media URLs, that instance
+            # must also match SGLang's hashes of the media. Inline media cannot change, and their hashes are left out: they also
+            # depend on the model's path, and so could make an instance refuse equal media.
             downloads = getattr(media, "mm_items", ()) if _MEDIA_URL.search(body) else ()
             settings["media"] = hash_values(self._media_options, [getattr(item, "identity", None) for item in downloads])
         return {name: value for name, value in settings.items() if value}
@@ -122,7 +122,11 @@ class Settings:
             return ""
 
     def _hash_watermark(self) -> str:
-        """Hash SGLang's text watermarking options. The hash is slow on purpose, as they include secret keys that may be short."""
+        """Hash SGLang's text watermarking options, so that an instance that resumes a request can compare them with its own.
+
+        The options include secret keys that may be short, and the hash leaves this process. It uses the slow PBKDF2, to make
+        guessing the keys from it expensive.
+        """
         if not self._read("enable_watermark"):
             return ""
         options = [self._read(f"watermark_{name}") for name in _WATERMARK_OPTIONS.split()]
