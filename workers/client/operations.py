@@ -50,8 +50,9 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-# The default size of the blocks that hold byte values. Do not change it: keys depend on the block size, and a value that is
-# stored with another size also records the key that it would have with this default.
+# The default size of the blocks that hold byte values. Do not change it: the block size is hashed into a value's key, so stored
+# values would no longer be found. Sidecars also recognize copies of one value in pools of different block sizes by the key that
+# it has at this size.
 _VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
@@ -276,8 +277,9 @@ class BaseClient:
             engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
         )
         worker = replace(worker, pci_address=find_pci_address(pages[0]))
-        # Several replicas of a model on one sidecar repeat the same TP ranks. Each replica gets its own DP rank, because the
-        # sidecar refuses duplicates.
+        # The sidecar refuses two clients with the same TP and DP ranks, but several replicas of a model on one host have the same
+        # TP ranks. So derive the replica's index from local_rank, which is unique on the sidecar, and register that index as the
+        # DP rank.
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
         rank = replace(rank, pci_address=worker.pci_address)
@@ -462,8 +464,8 @@ def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:
 def _count_slots(layout: Layout, staging_bytes: int | str, num_blocks: int) -> int:
     """Return how many host staging slots, of one block each, to allocate within ``staging_bytes``.
 
-    One transfer may use 1 / MIN_SLOTS of the slots. The result is therefore capped at MIN_SLOTS times the cache's ``num_blocks``,
-    with which one transfer can carry the whole cache.
+    To avoid deadlock, the staging pool limits each transfer to 1 / MIN_SLOTS of its slots. With MIN_SLOTS times the cache's
+    ``num_blocks``, one transfer can thus carry the whole cache, so no more than that is allocated.
     """
     try:
         num_slots = parse_size(str(staging_bytes)) // layout.block_bytes

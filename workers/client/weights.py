@@ -182,8 +182,8 @@ class WeightsSession(PoolSession):
             with ExitStack() as stack:
                 weights = await self._open(handle, stack)
                 copying = asyncio.get_running_loop().run_in_executor(None, weights._copy_to, state_dict, events)
-                # Wait for the copy even if the call times out. Once a tensor is overwritten, the all-or-nothing update must not
-                # fail.
+                # Finish copying into state_dict and report success even if the call's timeout expires meanwhile. The caller is
+                # promised that a failed fetch changes no tensor, and the copy may already have overwritten some.
                 await settle([copying])
                 copying.result()
                 return weights.handle
@@ -219,9 +219,9 @@ class WeightsSession(PoolSession):
         held = (handle, self._published_handle, *(opened for opened, _ in self._opened.values()))
         self._min_blocks = max(min_blocks, sum({each.nonce: each.num_blocks for each in held if each is not None}.values()))
         attachment = await self.use()
-        # The caller may still be reading weights that it opened before a reconnect, but the sidecar now considers their blocks
-        # free. Request a pool one block larger than that one, so that the sidecar allocates new memory instead of overwriting
-        # them.
+        # The caller may still be reading weights that it opened before a reconnect. The sidecar considers their blocks free, and
+        # could overwrite them if it reused that pool. Request one block more than that pool has, which forces the sidecar to
+        # allocate a new one. The old memory stays mapped for the caller.
         lost = (earlier.attached.layout.blocks + 1 for _, earlier in self._opened.values() if earlier is not attachment)
         self._min_blocks = max([self._min_blocks, *lost])
         while attachment.attached.layout.blocks < self._min_blocks:

@@ -80,7 +80,8 @@ class GroupCredits(PartlyDirectCredits):
     def list_whole(self) -> list[Credit]:
         """Return one batch for each set of cache arrays that can be transferred device to device.
 
-        The senders keep the hand-off open after these batches, because other arrays may still follow through host staging.
+        Serving these batches does not end the hand-off on the sending ranks, because this rank may still request the remaining
+        arrays through host memory. Those later requests, or a FINISH request, let the senders free their KV.
         """
         whole = []
         sources = self._sources
@@ -146,9 +147,10 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # These requests ask for slices of arrays, so the sender cannot tell from block counts when the hand-off is complete.
-        # Declaring all blocks as already cached makes it count each request as 1 / num_segments of the hand-off instead, and
-        # include the hand-off's metadata in its reply.
+        # A sender normally ends a hand-off once it has sent as many blocks as the receiver lacks. These requests ask for slices
+        # of arrays, which cannot be counted in blocks. They therefore declare that no block is missing, which selects the
+        # sender's other rule: it counts each request as 1 / num_segments of the hand-off, and attaches the hand-off's metadata to
+        # its reply.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
@@ -161,8 +163,9 @@ class GroupCredits(PartlyDirectCredits):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            # A sender takes the request numbered num_segments - 1 as the hand-off's last. Shift the numbers to end there only in
-            # the final round of requests.
+            # This rank's sidecar regards a hand-off as unfinished until it has forwarded the request numbered num_segments - 1.
+            # KV is requested in rounds as the senders write it, so shift the final round's numbers to give its last request that
+            # number.
             number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))

@@ -361,8 +361,8 @@ class IncomingHandoff(_Handoff):
         return self._load.metadata
 
     def _stop(self) -> None:
-        # An aborted RDMA or NIXL transfer may go on writing, which keeps its blocks from being reused. Operators then see this
-        # error message as the reason.
+        # Abort with the message of the original failure, if there is one. If an RDMA or NIXL transfer keeps writing after the
+        # abort, the receiver logs a warning that its blocks cannot be reused yet, and quotes this message as the cause.
         what = self._error.what if self._error else f"{self._what} was aborted"
         self._session.engine.receiver.abort(self._load, CancelledByCallerError(what))
 

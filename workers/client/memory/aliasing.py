@@ -108,8 +108,9 @@ def _group_by_span(views: Mapping[str, _View]) -> Iterator[dict[str, _View]]:
 def require_tied_head(model: Any, entries: Mapping[str, Entry], read: Callable[[Entry], Bytes]) -> None:
     """Raise LayoutMismatchError if ``model`` ties ``lm_head`` to its input embeddings, but the published weights do not.
 
-    An engine renames and shards what it loads, so the published embeddings cannot be found by name. Any other published tensor
-    with the shape of ``lm_head`` is a candidate.
+    The published weights count as tied if their ``lm_head`` equals another published tensor of the same shape, or if there is no
+    other tensor of that shape. The embeddings are matched by shape because an engine renames and shards what it loads, so the
+    model does not reveal their published name.
     """
     if not _has_tied_head(model):
         return

@@ -1,7 +1,8 @@
 """Keeps the client's use of gRPC from harming forked children, such as the workers of a torch DataLoader.
 
-By default, gRPC restarts its threads in every forked child. There they fail the parent's calls and wake the poller of grpc.aio,
-which no longer exists, and that aborts the child. With those fork handlers off, a child runs no gRPC code, but cannot use gRPC.
+By default, gRPC's fork handlers restart its threads in every forked child. Those threads fail the calls inherited from the parent
+and try to wake grpc.aio's polling thread, which does not exist in the child, and that aborts the process. This module therefore
+turns the handlers off. The price is that a child forked after gRPC has started cannot create a client of its own.
 """
 
 from __future__ import annotations

@@ -292,8 +292,8 @@ async def _supports_sharing(socket_dir: Path) -> bool:
     try:
         await request_pool(socket_dir, api.PROBE_BLOCKS, ())
     except KvferryError as error:
-        # Only a ProtocolError means that the sidecar lacks the RPC. Other errors are expected, because this call goes to the
-        # sidecar's default pool, to which no worker is attached.
+        # A sidecar that lacks the RPC responds with ProtocolError, so any other error counts as support. Even a sidecar that has
+        # the RPC may fail this call, because it is made before the client has attached to a pool.
         return not isinstance(error, ProtocolError)
     return True
 

@@ -1,8 +1,8 @@
 """Defines the keys and blocks in which values are stored. This format must stay readable. Pure (no I/O).
 
-A value is a header followed by its bytes, cut into a chain of blocks. Only the first block, the *head*, has a key that depends on
-the caller's key alone. The others also depend on a nonce in the header, so blocks of two puts never form one chain, whichever
-tiers they come from.
+A value is a header followed by its bytes, cut into blocks. The key of the first block, the *head*, is derived from the caller's
+key alone. The other blocks' keys also hash a random nonce, which each put chooses and writes into the header. A reader gets the
+nonce from the head, and so never mixes in blocks of another put to the same key, even if those are still on disk or on a peer.
 """
 
 from __future__ import annotations

@@ -68,8 +68,8 @@ class Values:
     ) -> None:
         """Store each value under its key in ``heads``, replacing any old value. If one is too large, none is stored.
 
-        ``key_salt`` is the salt with which the client hashes tokens into KV block keys. Every write must carry it, because the
-        sidecar reports the salt of the latest request to tools that look up prompts.
+        ``key_salt`` does not affect values. It is the salt of this client's KV block keys, which operators' tools get from the
+        sidecar to look up prompts. The sidecar reports only the latest request's salt, so every write must carry it.
 
         A value's key depends on the pool's block size. If that is not the default size, ``aliases`` has the key that each value
         would have at the default, which identifies it across pools.
@@ -194,8 +194,9 @@ class Values:
     async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
         """Return whether the sidecar has each value's first block.
 
-        The ProbeBlocks RPC misses blocks on a disk tier that is still opening. A DeleteBlocks RPC without keys is therefore sent
-        first, because that RPC waits for the disk.
+        The lookup RPC (ProbeBlocks) does not wait for the sidecar's disk tier to open, and would report its blocks as missing
+        until then. The delete RPC does wait. So before a session's first lookup, this sends a delete of no keys, purely to wait
+        for the disk.
         """
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
@@ -231,8 +232,9 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # The sidecar writes a timestamp into the value's header when it accepts the put. If one is there, the put has
-            # succeeded, even if another client has already replaced the value and a lookup would no longer find these blocks.
+            # Check that the sidecar has accepted these blocks instead of keeping an older value. It writes a timestamp into the
+            # header of a value that it accepts, so check that first. The fallback below, looking the key up, would report a
+            # failure if another client had already replaced our value.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -261,9 +263,9 @@ class Values:
         async def read(index: int) -> None:
             started = time.monotonic()
             keys: tuple[BlockKey, ...] = (heads[index],)
-            # The header in a value's first block gives the keys of its other blocks. If the sidecar leased only the first, end
-            # that lease and then lease all together. Readers could otherwise deadlock, each waiting for pool space that another
-            # has leased.
+            # A read leases (pins) the value's blocks in the pool, but only the header in the first block gives the keys of the
+            # others. If the sidecar returns just that block, release it and lease all blocks in one call. If readers kept their
+            # first blocks while waiting for room to load the rest, they could fill the pool and deadlock.
             while True:
                 with self._store.hold(attachment, keys, retention) as hold:
                     if not await hold.lease(whole_value=len(keys) == 1):
@@ -345,7 +347,8 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        # The loop above ends once the values are gone, but a value that was being read may have been evicted between two attempts
-        # instead of deleted. Only a delete is durable, so send one more.
+        # The sidecar does not delete a value that is being read, so the loop above retries until a lookup misses. But the miss
+        # may be due to an eviction between two attempts, which unlike a delete is not durable. Send one more delete, so that such
+        # a value cannot reappear.
         if is_strict:
             await _call_with_retries(attachment, api.DELETE_BLOCKS, batch)
