@@ -164,8 +164,9 @@ class CudaDevice(TorchDevice):
         self._call_runtime("cudaHostUnregister", memory.ctypes.data)
 
     def allocate(self, like: DevicePages, nbytes: int) -> DevicePages:
-        # Allocate with the same CUDA handle types as `like`, because they decide how memory can be shared with peers. For
-        # example, NVLink between GB200 trays needs a fabric handle.
+        # Peers must be able to read the new memory in the same way as the KV cache array `like`. CUDA fixes the ways of sharing
+        # memory (its handle types) at allocation, so copy them from `like`. For example, NVLink between GB200 trays needs a
+        # fabric handle.
         self.bind_thread()
         handle_types = find_handle_types(like)
         return super().allocate(like, nbytes) if handle_types is None else allocate_virtual(like.device, nbytes, handle_types)
@@ -173,8 +174,9 @@ class CudaDevice(TorchDevice):
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
         self.bind_thread()
         driver = load_driver()
-        # Without SYNC_MEMOPS, a synchronous cudaMemcpy may return before a NIC can see its bytes. Memory from CUDA's virtual
-        # memory API does not support the attribute, which is harmless because hand-offs wait for events.
+        # Set SYNC_MEMOPS, so that a synchronous cudaMemcpy to this memory returns only once a NIC can see its bytes. Memory from
+        # CUDA's virtual memory API rejects the attribute as unsupported. That error is ignored, because a hand-off waits for a
+        # CUDA event after the writes before it lets the NIC read.
         (status,) = driver.cuPointerSetAttribute(
             1, driver.CUpointer_attribute.CU_POINTER_ATTRIBUTE_SYNC_MEMOPS, memory.data_ptr()
         )

@@ -26,8 +26,11 @@ class Pieces(NamedTuple):
     """The byte ranges that, joined in order, present a KV cache's scattered memory as one linear pool.
 
     Range ``i`` has ``sizes[i]`` bytes. It lies at ``offsets[i]`` in the pool, and at ``starts[i]`` in allocation number
-    ``allocations[i]``. Every range of the cache is followed by a range of an extra block that holds test data. Two ranges of the
-    cache are thus never adjacent in the pool, so no contiguous copy spans both.
+    ``allocations[i]``.
+
+    Transfers merge bytes that are adjacent in the pool into one copy, which would be wrong across two ranges that lie apart in
+    real memory. That cannot happen to KV, because the pool has an extra block for test data, and a part of it follows each range
+    of the cache.
     """
 
     offsets: Indices

@@ -1,8 +1,10 @@
-"""Pins host memory for a device in chunks, while its copies go on.
+"""Pins host memory for a GPU in chunks, so that copies to and from that memory can continue meanwhile.
 
-Registering takes about 0.1 s per GB, during which the driver stalls the process's other calls, and NVIDIA's refuses 512 GiB at
-once. A copy may not cross the edge of a registration. Chunks therefore end at multiples of their size in the address space, where
-a device can split its copies without knowing what is pinned yet.
+Pinning a large pool in one call would not do: the driver stalls the process's other calls for about 0.1 s per GB, and NVIDIA's
+refuses 512 GiB at once.
+
+A single copy may not cross the edge of a pinned chunk. Chunks therefore end at addresses that are multiples of the chunk size.
+The copying code always splits its copies at those addresses, and so need not know which chunks are pinned yet.
 """
 
 from __future__ import annotations
@@ -130,7 +132,10 @@ class PinnedRange:
                 self._call(self._device.unpin, self._pinned.pop())
 
     def _call(self, function: Callable[[Bytes], None], chunk: Bytes) -> None:
-        """Pin or unpin a chunk between two copies. Then pause as long as that took, or the engine's kernels would starve."""
+        """Pin or unpin a chunk while no copy is running, and then sleep for as long as that took.
+
+        The driver blocks the engine's kernel launches during the call, so back-to-back calls would starve the engine.
+        """
         with self._pause_copies():
             began = time.monotonic()
             self._device.bind_thread()

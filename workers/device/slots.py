@@ -104,8 +104,9 @@ class SlotTable:
         for lease in self._waiting:
             if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
                 continue
-            # If too few staging slots are free, this lease and all later ones wait. That cannot deadlock: outgoing transfers hold
-            # the slots that it lacks, and they finish without needing more.
+            # If too few staging slots are free, this lease and all later ones wait. That cannot deadlock. The quota on receives
+            # and prefetches leaves room for any lease that gets here, so the slots that it lacks are held by sends, which finish
+            # without needing more.
             if lease.num_slots > len(self._free):
                 break
             lease.slots = tuple(self._free[: lease.num_slots])
