@@ -98,8 +98,9 @@ class PartlyDirectCredits(Credits):
 def choose_segment(memory: Memory, num_blocks: int) -> int:
     """Return how many of a transfer's ``num_blocks`` to stage in host memory at a time, or 0 if the cache needs no staging.
 
-    Each such segment can cost the prefill and decode sidecars a wake-up, and at TP8 eight ranks share each sidecar's GIL. A long
-    prompt therefore gets larger segments instead of more, although the last upload to the GPU then takes longer.
+    Each such segment costs Python time in the prefill and decode sidecars, which is scarce because one sidecar process serves all
+    of a host's ranks. Segments therefore grow with the prompt, to keep their number at MAX_CREDITS if the staging pool allows.
+    The price is a longer GPU upload of the last segment, which no network transfer overlaps.
     """
     return max(memory.max_blocks, min(memory.max_lease, -(-num_blocks // MAX_CREDITS)))
 

@@ -112,7 +112,8 @@ class _HostCopier(HostDevice):
 class StagedMemory:
     """A KV cache whose hand-offs are copied through a staging pool in the sidecar's shared memory. ``layout`` is the pool's.
 
-    Leases of staging slots survive a reconnect to the sidecar, because the new session may map the same memory.
+    Staging slots that are in use stay reserved across a reconnect to the sidecar. The new session may map the same memory, and
+    must not reuse a slot that an earlier copy still accesses.
 
     Args:
         pages: The cache's arrays: one per layer, or separate K and V arrays for each layer.

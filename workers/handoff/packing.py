@@ -169,8 +169,8 @@ class Packed:
         for pages, rows, (numbers, offsets, strides) in self._moves:
             chosen = slice(*np.searchsorted(numbers, (first, first + len(slots))))
             if len(rows[chosen]):
-                # Copies address memory by row, but packed data can start at any byte. In this overlapping view of the pool, row i
-                # starts at byte i.
+                # PageCopy addresses host memory by row index in a 2-D array, but packed data can start at any byte of the pool.
+                # So view the pool as overlapping rows with a stride of one byte, which makes a byte offset usable as a row index.
                 host: Bytes = np.ndarray((len(pool) - pages.shape[1] + 1, pages.shape[1]), np.uint8, pool, 0, (1, 1))
                 starts = offsets[chosen] + strides[chosen] * leased[numbers[chosen] - first]
                 copies.append(PageCopy([pages], rows[chosen], [host], starts))

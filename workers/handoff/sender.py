@@ -108,8 +108,9 @@ class Sender:
         self._is_exposed = False
         # The unsent messages that tell the sidecar how peers can read the cache by RDMA or NIXL.
         self._views: Sequence[m.Exposed] = ()
-        # The keys of hand-offs that began before RDMA or NIXL became usable. The sidecar lacks their GPU block IDs, so those
-        # paths are announced only after these hand-offs end.
+        # The keys of unfinished hand-offs that began before RDMA or NIXL became usable. This rank never sent the sidecar their
+        # GPU block IDs, so a GPU-to-GPU request for them could not be served. The rank therefore tells the sidecar that those
+        # paths are usable only once this set is empty.
         self._unexposed: set[int] = set()
         # Whether decode ranks are expected to read by RDMA or NIXL, judging by the last hand-off. If so, blocks are not copied to
         # host staging slots in advance.
@@ -147,8 +148,9 @@ class Sender:
 
         The copies' futures are appended to ``copies``, and the caller must keep the blocks until they end.
 
-        If a prefill chunk gets no slots, prefetching stops until :meth:`hold` makes that chunk available from the cache. Decode
-        ranks read in order, so later chunks would only occupy slots that the next prefill needs.
+        If a prefill chunk gets no slots, the prompt's later chunks are not prefetched either. Decode ranks read in order and
+        cannot pass the gap, so those chunks would sit in slots that other prefills need. Prefetching resumes once :meth:`hold`
+        has let the sidecar request the skipped chunk from the GPU cache.
         """
         memory = self._memory
         end = first + _count(blocks)
@@ -207,8 +209,9 @@ class Sender:
         out.has_gap = False
         if state is None:
             is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
-            # Tell the sidecar that it can request these blocks. It already knows that if they were all copied to host memory in
-            # advance, so the message is then needed only to carry metadata or end_token.
+            # Tell the sidecar that this rank will copy these blocks to host memory on request. Skip the message if prefetch() has
+            # already copied and announced all of them, unless it must deliver the hand-off's metadata or the number of computed
+            # tokens (end_token).
             if metadata or end_token or not is_prefetched:
                 promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
                 if is_deferred:

@@ -151,8 +151,8 @@ class NixlReader:
     def _open_source(self, peer: int, name: str) -> _Source:
         if self._is_closed:
             raise CancelledByCallerError("the NIXL read was cancelled", why="the rank is shutting down")
-        # The number of NIXL connections is limited, so make room before connecting to a new peer. Do the same for a peer that is
-        # being disconnected (is_retired): it is still in _sources, but no longer counts towards the limit.
+        # The number of connected NIXL peers is limited, so make room if this read adds one. That includes a peer that was already
+        # chosen for disconnection (is_retired): it no longer counts toward the limit, but will again once this read uses it.
         if name not in self._sources or self._sources[name].is_retired:
             self._make_room()
         source = self._sources.pop(name, None)

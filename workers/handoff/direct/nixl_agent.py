@@ -90,11 +90,13 @@ def read_agent_name(metadata: bytes) -> str:
 
 
 class _TableLock:
-    """Mirrors NIXL's lock on its table of peers, so that calls wait here and not inside NIXL. ``with`` takes it in shared mode.
+    """A reader-writer lock around NIXL calls, so that threads never wait for NIXL's own lock on its table of peers.
 
-    NIXL releases handles and forgets peers without dropping the GIL, and a thread that waits to change the table keeps out new
-    transfers. A libfabric post can hold NIXL's lock while it waits for a frozen peer's handshake. Waiting for that lock inside
-    NIXL would then stall the whole rank.
+    With libfabric, posting a transfer can hold NIXL's lock for as long as a frozen peer delays its handshake. A thread that then
+    waits inside NIXL to add or remove a peer blocks all new transfers. Some NIXL calls, such as releasing a handle or removing a
+    peer, also keep the GIL while they wait, which would stall the whole rank. Waiting for this lock does neither.
+
+    ``with`` takes it in shared mode, and :meth:`changing` in exclusive mode.
     """
 
     def __init__(self) -> None:

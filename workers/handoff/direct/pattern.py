@@ -20,12 +20,14 @@ __all__ = ["Pattern", "make_pattern"]
 
 
 def make_pattern(layout: Layout) -> Bytes:
-    """Return the test pattern for one block of ``layout``.
+    """Return one block of known bytes in ``layout``, which ranks transfer and compare to test an RDMA or NIXL path.
 
-    A byte depends on its model-wide layer and head and on its place in the row, so ranks with any sharding, order and block size
-    agree. K and V get the same bytes, because vLLM may arrange them within a page differently from the declared layout (see
-    ``formats.with_token_order``). No byte is zero, and no float is infinite or NaN, because a block may keep the pattern when it
-    is freed.
+    A byte depends only on its model-wide layer and head and on its offset within that head's vector, so sender and receiver
+    expect the same values whatever their sharding, axis order and block size. K and V get the same bytes, because vLLM may
+    arrange them within a page differently from the declared layout (see ``formats.with_token_order``).
+
+    No byte is zero, so zeroed memory cannot pass the test. No float is infinite or NaN, because the pattern is received into a
+    real cache block, where attention kernels may later read what is left of it.
     """
     if layout.layer_dims:
         one = replace(layout, layers=1, windows=(), layer_dims=(), layer_order=())

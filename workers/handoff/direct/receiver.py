@@ -179,7 +179,9 @@ class DirectReceiver:
     def abort_all(self, error: KvferryError) -> None:
         """Fail all loads, because the sidecar session has ended.
 
-        The sidecar may only be frozen, so a load with an RDMA transfer in flight ends only once the cache is deregistered.
+        The sidecar may be frozen and not dead, in which case peers can still write the KV cache through its RDMA registration. A
+        load with an RDMA transfer in flight therefore keeps its blocks until the sidecar has dropped that registration or has
+        died.
         """
         exports = self._exports
         self._exports = {}
@@ -215,8 +217,8 @@ class DirectReceiver:
         """Split a KV load into concurrent device-to-device transfers, one per entry of ``whole``.
 
         Each entry covers a set of cache arrays with one layout. If neither RDMA nor NIXL is available for the first entry, the
-        entire load goes through host memory instead. In a mixed load, that part would start only after the device-to-device
-        transfers, and so could not overlap with the prefill.
+        load is not split, and all of it goes through host memory. The reason is that a split load starts its transfers through
+        host memory only after all device-to-device ones have ended, which is too late to overlap with the prefill.
         """
         choice = Choice(DevicePath.STAGED, why="none of its arrays can take a direct path")
         for first in whole[:1]:
@@ -422,9 +424,10 @@ class DirectReceiver:
             log.warning("a direct path is suspended for this source: %s", fields)
 
     def _suspect_stall(self, attempt: _Attempt) -> None:
-        """Treat a slow transfer that was aborted as a failure of its path.
+        """If an aborted RDMA or NIXL transfer had been running for long, have its path tested again or suspended.
 
-        Callers with short timeouts would otherwise always abort before a stalled path is detected.
+        A stalled path is normally detected when a transfer times out. A caller with a shorter timeout always aborts before that,
+        so without this check every one of its loads would choose the same stalled path.
         """
         seconds = self._loop.time() - attempt.posted_at
         is_needed = attempt.tokens is None and self._paths.is_required
