@@ -395,7 +395,9 @@ async def keep_attached(
 async def _take_over(arena: Arena, peer: str) -> None:
     """Wait until no engine process that was attached earlier can still write to the sidecar's shared memory, ``arena``.
 
-    An engine that lost its session while frozen may still write when it wakes.
+    An engine that lost its session while frozen may still write when it wakes. Each engine process therefore holds a file lock on
+    the memory while it maps it. This waits until no other process holds one, and raises PeerUnavailableError if that takes too
+    long.
     """
     with ExitStack() as on_failure:
         on_failure.callback(arena.close)

@@ -88,8 +88,8 @@ def _sweep(directory: str) -> None:
     if root.stat().st_mode & 0o077:
         return
     (root / "progress").unlink(missing_ok=True)  # Remove the file in which the dead sidecar reported its start-up progress.
-    # Record creation times, so that only the old sockets are removed. A restarted sidecar may create sockets of the same names,
-    # which look dead until it listens.
+    # The loop below removes sockets on which no process listens. A restarted sidecar may meanwhile bind new sockets of the same
+    # names, which also look dead until it listens. Record the creation times now, so that the loop can leave those alone.
     sockets = {path: _read_creation_time(path) for pattern in ("*.sock", "*/*.sock") for path in root.glob(pattern)}
     while time.monotonic() < deadline:
         if not (left := [path for path, created in sockets.items() if created and created == _read_creation_time(path)]):

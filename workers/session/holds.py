@@ -128,7 +128,11 @@ class Hold:
         self._may_hold = False
 
     async def release(self) -> None:
-        """Give the blocks back to the sidecar and await its reply. Success proves that it had not reused them meanwhile."""
+        """End the blocks' protection from eviction, and wait for the sidecar to confirm.
+
+        The call fails if the sidecar has already dropped this client and freed its blocks. Success thus proves that the blocks
+        were protected until now, and that data read from them is valid.
+        """
         await self._ask(api.RELEASE, self._owner)
         self._may_hold = False
 

@@ -112,9 +112,11 @@ class Share:
         return arena[: pool_layout.pool_bytes].reshape(num_parts, -1)[self.part % num_parts]
 
     def match_pages(self, layers: list[Any], pool_layout: Layout) -> list[Any]:
-        """Return the rank's device KV arrays so that they pair one to one with its views of the shared store pool.
+        """Split the GPU's per-layer KV arrays so that array ``i`` can be copied to or from entry ``i`` of :meth:`view_pages`.
 
-        If the head axis is the pool's outermost, each layer's array is split into one array per head.
+        That method returns this rank's memory in the host's shared store pool, normally as one array per layer, so ``layers`` is
+        returned unchanged. If the pool is ordered by KV head first, a layer's heads lie apart in it, and both lists have one
+        array per head and layer.
         """
         if pool_layout.order[0] is not Axis.HEAD:
             return layers
