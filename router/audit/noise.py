@@ -38,7 +38,12 @@ class Noise(NamedTuple):
 
 
 def choose_rounding(details: Mapping[str, str]) -> float:
-    """Return the error that a layer adds on an engine with these settings. Unknown formats count as FP8."""
+    """Return the error that a layer adds on an engine with these settings. Unknown formats count as FP8.
+
+    So does a mixture of experts. At any precision, rounding sends some tokens to another expert, also in the first layers.
+    """
+    if details.get("has_experts") != "False":  # Engines of earlier releases do not say.
+        return ROUNDING_FP8
     if details.get("quantization") or not details.get("dtype", "").endswith(_WIDE_TYPES):
         return ROUNDING_FP8
     cache_dtype = details.get("cache_dtype") or details.get("kv_cache_dtype") or "auto"

@@ -64,6 +64,7 @@ def _build_engine_config(caches, tp_size, num_drafts):
     engine.parallel_config = SimpleNamespace(tensor_parallel_size=tp_size)
     engine.scheduler_config = SimpleNamespace(max_num_batched_tokens=8192)
     engine.model_config = SimpleNamespace(max_model_len=1 << 20, get_vocab_size=lambda: 1 << 17, architectures=[])
+    engine.model_config.hf_text_config = SimpleNamespace(to_dict=dict)
     module = SimpleNamespace(get_attn_backend=lambda: SimpleNamespace(get_name=lambda: "FLASH_ATTN"))
     engine.compilation_config.static_forward_context = dict.fromkeys(caches, module)
     return engine

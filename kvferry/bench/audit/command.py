@@ -29,7 +29,7 @@ def run(config: BenchAuditConfig) -> int:
     subject = Subject(config.model)
     if config.input_tokens > subject.max_tokens:
         raise ConfigError(f"--input-tokens must be at most {subject.max_tokens} for this model")
-    results = [Trials(each) for each in PRECISIONS if config.precision in (each, "all")]
+    results = [Trials(each, subject.details) for each in PRECISIONS if config.precision in (each, "all")]
     try:
         for trials in results:
             for sample in subject.draw_samples(trials.precision, config.prompts, config.input_tokens, config.seed):

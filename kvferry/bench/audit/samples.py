@@ -15,6 +15,7 @@ from transformers import AutoConfig, AutoModel, AutoTokenizer, DynamicCache
 
 from kvferry.bench.audit.arithmetic import Arithmetic, Setup, round_to_fp8, widen_matrices
 from kvferry.common.protocol.sketches import Part
+from kvferry.workers.audit.experts import describe_experts
 from kvferry.workers.audit.projection import project
 from kvferry.workers.models import resolve_model
 
@@ -59,6 +60,7 @@ class Subject:
             self._text = AutoTokenizer.from_pretrained(directory, model_max_length=1 << 30)(manual).input_ids
         self._model = widen_matrices(model.eval().to("cuda" if torch.cuda.is_available() else "cpu"))
         self._config = model.config.get_text_config()
+        self.details = describe_experts(self._config)
         self.max_tokens = min(len(self._text) // 2, getattr(self._config, "max_position_embeddings", 1 << 30))
 
     def draw_samples(self, precision: str, num_prompts: int, max_tokens: int, seed: int) -> Iterator[Sample]:

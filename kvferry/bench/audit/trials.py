@@ -34,10 +34,12 @@ class Trials:
     """The verdicts at one precision.
 
     Attributes:
+        model_details: What an engine would report about the model.
         costs: For each healthy comparison, the prompt's tokens and how often it was recomputed.
     """
 
     precision: str
+    model_details: dict[str, str]
     num_prompts: int = 0
     healthy: list[Verdict] = field(default_factory=list)
     faulty: dict[str, list[Verdict]] = field(default_factory=dict)
@@ -69,7 +71,7 @@ class Trials:
             self.costs.append((sample.num_tokens, num_recomputations))
 
     def _judge(self, served: Parts, references: Sequence[Parts], witnesses: Sequence[Parts]) -> tuple[Verdict, int]:
-        comparison = Comparison(served, choose_rounding(SETTINGS[self.precision]), 0)
+        comparison = Comparison(served, choose_rounding(SETTINGS[self.precision] | self.model_details), 0)
         num_used = 0
         for parts in (*references, *witnesses):
             if comparison.is_settled:

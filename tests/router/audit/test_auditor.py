@@ -17,7 +17,7 @@ OTHER_KV = shift(KV, 0.1, 1)
 
 
 def sketch(kv, num_loaded=0, **details):
-    engine = Engine(16, 64, 256, 1000, details={"dtype": "bfloat16", **details})
+    engine = Engine(16, 64, 256, 1000, details={"dtype": "bfloat16", "has_experts": "False", **details})
     return Sketch(engine, tokens=tuple(range(32)), num_loaded=num_loaded, source="hand-off", parts=tuple(split(kv)))
 
 

@@ -76,6 +76,18 @@ def test_audit_tolerates_one_token_whose_kv_diverges_because_rounding_made_it_an
     assert judge(split(served), recompute(kv, (1, 2), level), rounding=rounding).outcome is Outcome.RIGHT
 
 
+@pytest.mark.parametrize(
+    ("details", "outcome"),
+    [({"has_experts": "True"}, Outcome.RIGHT), ({}, Outcome.RIGHT), ({"has_experts": "False"}, Outcome.WRONG)],
+)
+def test_token_that_takes_another_expert_in_the_first_layer_is_no_fault(details, outcome):
+    """Between TP1 and TP4, such a token moved a block of Granite 1B-A400M in bfloat16 by 7% from layer 1 on."""
+    served = KV.copy()
+    served[1:, :1] = shift(KV, 0.07, 9)[1:, :1]
+    rounding = choose_rounding({"dtype": "bfloat16", **details})
+    assert judge(split(served), [split(KV)] * 2, [split(served)] * 2, rounding).outcome is outcome
+
+
 def test_audit_detects_a_recurrent_state_that_is_off_by_one_token():
     states = draw_kv(0, (48, 1, 1))
     references = [split(compute(states, seed), tensor="state 1") for seed in (1, 2)]
@@ -123,6 +135,7 @@ def test_audit_counts_only_pages_present_in_both_the_served_and_the_recomputed_k
 
 
 def test_dtypes_determine_the_minimum_noise_tolerance():
-    assert choose_rounding({"dtype": "torch.bfloat16", "cache_dtype": "auto"}) == ROUNDING_16_BITS
-    assert choose_rounding({"dtype": "bfloat16", "kv_cache_dtype": "fp8_e4m3"}) == ROUNDING_FP8_KV
-    assert choose_rounding(FP8) == choose_rounding({"dtype": "auto"}) == ROUNDING_FP8
+    dense = {"has_experts": "False"}
+    assert choose_rounding(dense | {"dtype": "torch.bfloat16", "cache_dtype": "auto"}) == ROUNDING_16_BITS
+    assert choose_rounding(dense | {"dtype": "bfloat16", "kv_cache_dtype": "fp8_e4m3"}) == ROUNDING_FP8_KV
+    assert choose_rounding(dense | FP8) == choose_rounding(dense | {"dtype": "auto"}) == ROUNDING_FP8

@@ -17,6 +17,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.audit.availability import report_missing_key
+from kvferry.workers.audit.experts import describe_experts
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
 from kvferry.workers.audit.orders import read_order
@@ -277,5 +278,6 @@ class _Audits:
         max_tokens = self._scheduler.max_req_input_len
         details = describe_host() | {"architecture": ", ".join(model.hf_config.architectures)}
         details |= self._compat.describe_settings() | self._compat.describe_precision(self._scheduler)
+        details |= describe_experts(model.hf_config)
         chunk_tokens = self._compat.get_chunk_tokens() or max_tokens
         return Engine(self._sketcher.block_tokens, chunk_tokens, max_tokens, model.vocab_size, find_port_rate(), details)

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from kvferry.workers.audit.experts import describe_experts
 from kvferry.workers.audit.projection import SCALED_LATENT_BYTES, decode_scaled_latent
 from kvferry.workers.vllm.compat.caches import get_state_alignment
 from kvferry.workers.vllm.compat.runtime import find_on_stack
@@ -164,6 +165,7 @@ def describe_settings(engine: VllmConfig) -> dict[str, str]:
         for name in names.split()
         if (value := getattr(getattr(engine, section), name, None)) is not None
     }
+    settings |= describe_experts(engine.model_config.hf_text_config)
     extra = engine.kv_transfer_config.kv_connector_extra_config
     architectures = {"architecture": ", ".join(engine.model_config.architectures)}
     return architectures | settings | {name: str(extra[name]) for name in _CONNECTOR_SETTINGS if name in extra}
