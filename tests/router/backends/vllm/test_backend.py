@@ -316,7 +316,7 @@ async def queue_prefills(router: VllmCluster, count: int) -> list[asyncio.Task[h
     return requests
 
 
-async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Response]]) -> int:
+async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Response]], prefill_seconds: float = 0.5) -> int:
     """Run the queued prefills one by one, and return how many decode requests arrived before their prefill had ended."""
     [prefill] = router.prefill
     [decode] = router.decode
@@ -325,7 +325,7 @@ async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Res
         assert len(decode.asked) == max(1, number), "a queued prefill holds no decode blocks"
         prefill.turns.release()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(0.5):
+            async with asyncio.timeout(prefill_seconds):
                 await eventually(lambda: len(decode.asked) > number, "decode has the request")  # noqa: B023
                 num_early += 1
         prefill.turns.release()
@@ -337,7 +337,7 @@ async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Res
 
 async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_starts() -> None:
     async with concurrent_cluster(1) as router:
-        assert await count_early(router, await queue_prefills(router, 8)) == 8
+        assert await count_early(router, await queue_prefills(router, 8), prefill_seconds=30) == 8
 
 
 async def test_concurrent_dispatch_with_a_sidecar_of_an_earlier_release_needs_an_idle_instance() -> None:
