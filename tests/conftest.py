@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 import re
+import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -18,6 +19,8 @@ pytest_plugins = [
 ]
 
 _DEFAULT_SEED = 1
+# At Python's default of 700, garbage collection takes about a tenth of the tests' CPU time.
+_MAX_YOUNG_OBJECTS = 10_000
 
 
 def pytest_addoption(parser):
@@ -36,9 +39,11 @@ def pytest_configure(config):
         https.turn_on_everywhere()
     if config.getoption("randomly_seed", "default") == "default":
         config.option.randomly_seed = _DEFAULT_SEED
+    is_quick_suite = config.getoption("markexpr") == "not slow" and not config.getoption("file_or_dir")
     # Shared machines stall for seconds, so Hypothesis must not judge timing. pytest-timeout catches hangs.
     settings.register_profile(
         "kvferry",
+        max_examples=30 if is_quick_suite else 100,
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
         derandomize=config.getoption("--hypothesis-seed") is None,
@@ -54,9 +59,15 @@ def pytest_collection():
     try:
         return (yield)
     finally:
-        gc.collect()
         gc.freeze()
+        gc.set_threshold(_MAX_YOUNG_OBJECTS)
         gc.enable()
+
+
+def pytest_collection_finish():
+    """Run torch on one thread. Its idle threads spin, and would take the cores from the other workers."""
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)
 
 
 @pytest.hookimpl(wrapper=True)

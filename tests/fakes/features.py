@@ -51,9 +51,13 @@ class ReportingVllm(FakeVllm):
         if self.off is None or isinstance(self.off, int):
             return web.Response(status=self.off or 404)
         scope = {"headers": [(name.lower(), value) for name, value in request.raw_headers if "requests" not in self.drops]}
-        send = mock.AsyncMock()
-        with mock.patch.object(route, "open_journal", return_value=SimpleNamespace(list_off=lambda: list(self.off))):
+        messages = []  # Mock objects take too long to create for each poll.
+
+        async def send(message):
+            messages.append(message)
+
+        with mock.patch.object(route, "open_journal", lambda: SimpleNamespace(list_off=lambda: list(self.off))):  # noqa: PT008
             await route.ReportEndpoint()(scope, None, send)
-        start, end = (call.args[0] for call in send.call_args_list)
+        start, end = messages
         headers = {name.decode(): value.decode() for name, value in start["headers"] if "responses" not in self.drops}
         return web.Response(body=end["body"], headers=headers)

@@ -6,10 +6,24 @@ import pytest
 
 # Directories and files that are slow as a whole. Individual tests use `pytest.mark.slow`.
 SLOW_PATHS = (
+    "tests/compat/test_credentials.py",
+    "tests/compat/test_vllm_guide.py",
     "tests/kvferry/bench/test_reuse.py",
-    "tests/transfer/native/test_leaks.py",
+    "tests/kvferry/cli/test_doctor.py",
+    "tests/kvstore/daemon/erasing/test_erase.py",
+    "tests/kvstore/daemon/handoff/test_suspended_sidecar.py",
+    "tests/kvstore/daemon/replication/test_peer_reads.py",
+    "tests/kvstore/daemon/rpc/test_hostile_calls.py",
+    "tests/kvstore/daemon/test_process.py",
+    "tests/kvstore/daemon/tiers/test_bucket_faults.py",
+    "tests/kvstore/daemon/tiers/test_disk_restarts.py",
+    "tests/kvstore/daemon/tiers/test_failed_drives.py",
     "tests/kvstore/directory/test_redis_in_trouble.py",
     "tests/kvstore/directory/test_redis_repaired.py",
+    "tests/rdma/",
+    "tests/router/shared/test_replicas.py",
+    "tests/router/test_operator_feedback.py",
+    "tests/sim/",
     "tests/system/e2e/chaos/",
     "tests/system/e2e/test_deaths.py",
     "tests/system/e2e/test_disconnects.py",
@@ -19,12 +33,23 @@ SLOW_PATHS = (
     "tests/system/e2e/test_stored_blocks.py",
     "tests/system/e2e/test_storm.py",
     "tests/system/e2e/test_up.py",
-    "tests/kvstore/daemon/tiers/test_disk_restarts.py",
-    "tests/kvstore/daemon/rpc/test_hostile_calls.py",
-    "tests/kvstore/daemon/handoff/test_suspended_sidecar.py",
-    "tests/rdma/",
-    "tests/sim/test_cluster.py",
+    "tests/system/pressure/",
+    "tests/tooling/test_all_suites.py",
+    "tests/tooling/test_ci_run.py",
+    "tests/tooling/test_setup.py",
+    "tests/tooling/test_version.py",
+    "tests/transfer/native/test_block_sends.py",
+    "tests/transfer/native/test_ends.py",
+    "tests/transfer/native/test_hostile.py",
+    "tests/transfer/native/test_leaks.py",
+    "tests/transfer/native/test_noop_provider.py",
+    "tests/transfer/verbs/test_fallback.py",
     "tests/vllm/",
+    "tests/workers/client/store/test_order.py",
+    "tests/workers/client/store/test_store_faults.py",
+    "tests/workers/client/test_doctor.py",
+    "tests/workers/client/test_weights.py",
+    "tests/workers/reference/test_engine_tokens.py",
 )
 # CI leaves out the slow tests under these paths: benchmarks, long repetitions, and the longest ones about the reference engine.
 EXTENDED_PATHS = (
@@ -72,7 +97,8 @@ def pytest_xdist_auto_num_workers():
 
 
 def pytest_itemcollected(item):
-    if item.nodeid.startswith(SLOW_PATHS):
+    # A test that is too long for CI is also too long for the quick suite.
+    if item.nodeid.startswith(SLOW_PATHS) or item.get_closest_marker("extended"):
         item.add_marker(pytest.mark.slow)
     if item.nodeid.startswith(EXTENDED_PATHS) and item.get_closest_marker("slow"):
         item.add_marker(pytest.mark.extended)

@@ -4,10 +4,11 @@ import os
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from tests.support.suites import EXTENDED_PATHS, SLOW_PATHS
+from tests.support.suites import EXTENDED_PATHS, SLOW_PATHS, pytest_itemcollected
 
 PASSES = "def test_passes(): pass\n"
 NEEDS_GPU = "def test_gpu(): pytest.skip('needs a GPU')\n"
@@ -52,3 +53,11 @@ def test_ci_runs_slow_tests_first_and_leaves_out_only_slow_ones(tmp_path, pytest
         ("kvferry", "quick"),
         ("router", "quick"),
     ]
+
+
+@pytest.mark.parametrize(("markers", "expected"), [({}, []), ({"extended": pytest.mark.extended}, [pytest.mark.slow])])
+def test_quick_suite_leaves_out_extended_tests(markers, expected, monkeypatch):
+    monkeypatch.setattr("tests.support.suites._find_group", lambda item: None)
+    added = []
+    pytest_itemcollected(SimpleNamespace(nodeid="tests/test_a.py::test", get_closest_marker=markers.get, add_marker=added.append))
+    assert added == expected

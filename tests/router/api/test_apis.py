@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from tests.fakes.cluster import serving
+from tests.fakes.sdks import open_sdks
 from tests.fakes.vllm import FakeVllm, listening
 
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 9}
@@ -73,16 +74,6 @@ async def serve_pair(**options):
         yield cluster.http, prefill, decode
 
 
-@contextlib.asynccontextmanager
-async def open_sdks(http):
-    options = {"api_key": "none", "max_retries": 0}
-    async with (
-        openai.AsyncOpenAI(base_url=str(http.base_url.join("/v1")), **options) as gpt,
-        anthropic.AsyncAnthropic(base_url=str(http.base_url), **options) as claude,
-    ):
-        yield gpt, claude
-
-
 @pytest.mark.parametrize(
     ("api", "ending"),
     [
@@ -92,7 +83,7 @@ async def open_sdks(http):
 )
 @pytest.mark.filterwarnings("ignore:deprecated")  # The completions API is.
 async def test_sdk_raises_for_a_broken_stream(api, ending):
-    async with serve_pair(idle_timeout=3 if ending == "hangs" else 60) as (http, _, decode), open_sdks(http) as sdks:
+    async with serve_pair(idle_timeout=3 if ending == "hangs" else 60) as (http, _, decode), open_sdks(http.base_url) as sdks:
         decode.ending = ending
         stream = await SDK_CALLS[api](*sdks)
         await anext(stream)
@@ -116,7 +107,7 @@ async def test_stream_errors_use_the_event_format_of_the_responses_and_cohere_ap
 
 
 async def test_routers_own_refusal_uses_the_anthropic_error_format():
-    async with serve_pair(max_body_bytes=10) as (http, _, _), open_sdks(http) as (_, claude):
+    async with serve_pair(max_body_bytes=10) as (http, _, _), open_sdks(http.base_url) as (_, claude):
         with pytest.raises(anthropic.APIStatusError) as caught:
             await claude.messages.create(**CHAT)
         assert (caught.value.body["type"], caught.value.body["error"]["type"]) == ("error", "request_too_large")

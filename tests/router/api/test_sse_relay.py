@@ -13,6 +13,7 @@ from kvferry.transfer import native
 from tests.fakes import https, sse
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import merge
+from tests.fakes.sdks import open_sdks
 from tests.fakes.streams import CHAT, DONE, TOOLS, WORDS, encode, frame, serve_streams
 from tests.fakes.token_engine import TEXT
 
@@ -130,22 +131,12 @@ async def test_each_event_arrives_before_the_next_is_sent(line_end):
         assert (merged["content"], merged["token_ids"]) == (TEXT, [])
 
 
-@contextlib.asynccontextmanager
-async def open_sdks(cluster):
-    options = {"api_key": "none", "max_retries": 0}
-    async with (
-        openai.AsyncOpenAI(base_url=f"{cluster.url}/v1", **options) as gpt,
-        anthropic.AsyncAnthropic(base_url=cluster.url, **options) as claude,
-    ):
-        yield gpt, claude
-
-
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
 @pytest.mark.parametrize("api", SDK_CALLS)
 @pytest.mark.parametrize("ending", [b"", b'data: {"id":"a', b"id: 1\n" + encode(DONE)], ids=["nothing", "half an event", "done"])
 @pytest.mark.filterwarnings("ignore:deprecated")  # The completions API is.
 async def test_sdk_raises_if_a_proxy_ends_a_cut_stream_cleanly(kind, api, ending):
-    async with serve_streams(kind) as (cluster, engine), open_sdks(cluster) as sdks:
+    async with serve_streams(kind) as (cluster, engine), open_sdks(cluster.url) as sdks:
         engine.scripts = [cut_after(3, ending)]
         with pytest.raises((openai.APIError, anthropic.APIStatusError)) as caught:
             _ = [event async for event in await SDK_CALLS[api](*sdks)]
@@ -172,14 +163,14 @@ async def test_an_engines_own_error_event_is_the_end_of_its_stream():
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
 @pytest.mark.parametrize("size", [0, 1, -1])
 async def test_a_body_that_a_proxy_has_cut_is_requested_again(kind, size):
-    async with serve_streams(kind) as (cluster, engine), open_sdks(cluster) as (gpt, _):
+    async with serve_streams(kind) as (cluster, engine), open_sdks(cluster.url) as (gpt, _):
         engine.scripts = [lambda text: [frame(text[:size])] if size else []]
         response = await gpt.chat.completions.create(**CHAT)
         assert (response.choices[0].text, response.kvferry["attempts"]) == ("".join(WORDS), 2)
 
 
 async def test_a_connection_that_breaks_after_the_last_event_is_no_error():
-    async with serve_streams() as (cluster, engine), open_sdks(cluster) as (_, claude):
+    async with serve_streams() as (cluster, engine), open_sdks(cluster.url) as (_, claude):
         engine.scripts = [lambda events: [*(frame(encode(each)) for each in events), None]]
         async with claude.messages.stream(**CHAT) as stream:
             assert await stream.get_final_text() == "".join(WORDS)

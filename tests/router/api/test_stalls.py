@@ -36,7 +36,9 @@ async def measure_pause(peer, url, example):
 async def test_oversized_bodies_pause_the_loop_for_at_most_50_ms(engine, tmp_path):
     (tmp_path / "keys.toml").write_text('keys = [{ name = "acme", key = "secret-acme" }]')
     peer = await asyncio.create_subprocess_exec(sys.executable, "-m", "tests.fakes.bulk_peer", stdin=PIPE, stdout=PIPE)
-    gc.freeze()  # Otherwise a collection would scan the objects of the whole test session.
+    # Otherwise a collection would scan the objects of the whole test session. They stay frozen, because `gc.unfreeze` would also
+    # release all imported modules, and each later leak check would then take a second.
+    gc.freeze()
     try:
         prefill, decode = (await peer.stdout.readline()).decode().split()
         options = {"engine": engine, "prefill": (prefill,), "decode": (decode,), "api_keys_file": tmp_path / "keys.toml"}
@@ -49,7 +51,6 @@ async def test_oversized_bodies_pause_the_loop_for_at_most_50_ms(engine, tmp_pat
                 for example in ("messages", "logprobs", "token_ids", "last_event")
             }
     finally:
-        gc.unfreeze()
         peer.kill()
         await peer.wait()
     print(engine.value, {example: f"{1e3 * seconds:.0f} ms" for example, seconds in pauses.items()})
