@@ -108,3 +108,14 @@ def test_list_next_predicts_the_order_in_which_queued_requests_are_served(seed):
         serve(queue)
     for num_entries in (4, 20):
         assert queue.list_next(num_entries) == [serve(queue) for _ in range(num_entries)]
+
+
+def test_tenant_that_returns_after_a_large_prompt_waits_until_others_have_had_as_much():
+    queue = TenantQueue({})
+    add(queue, "large", 950)
+    for _ in range(20):
+        add(queue, "steady", 100)
+    assert [serve(queue).tenant for _ in range(3)] == ["large", "steady", "steady"]
+    entry = add(queue, "large", 950)
+    assert queue.list_next(20).index(entry) == 8
+    assert queue.predict_seconds_ahead(entry) == pytest.approx(0.75)

@@ -1,0 +1,126 @@
+"""How released prompts are split into classes, and which reuses the model learns of. Each letter of a prompt is a block."""
+
+import numpy as np
+import pytest
+
+from kvferry.kvstore.eviction.adaptive.history import SHAPE, History
+from kvferry.kvstore.holds import Block
+
+KINDS = ("reused", "extended", "branch", "last", "tail")
+
+
+def make_keys(prompt):
+    return [prompt[: place + 1].encode().ljust(16) for place in range(len(prompt))]
+
+
+class Recorder(History):
+    """Lists the fraction and the age of each reuse that the model is given."""
+
+    def __init__(self):
+        super().__init__(64)
+        self.reuses = []
+        self.model.add_reuse = lambda release, fraction, age: self.reuses.append((fraction, age))
+
+    def release(self, prompt, now, is_hit=True):
+        """Return the visits of a prompt that was acquired or stored at ``now``. The pool's clock is 100 s behind."""
+        blocks = [Block(place, place=place, stored_at=now - 100, acquired_at=now * is_hit) for place in range(len(prompt))]
+        return [visit for visit, _ in self.record(blocks, make_keys(prompt), now, 100)]
+
+
+def describe(visits):
+    return [(KINDS[np.unravel_index(visit.class_, SHAPE)[0]], visit.num_blocks, visit.num_turns) for visit in visits]
+
+
+@pytest.mark.parametrize(
+    ("prompt", "parts"),
+    [
+        ("x", [("branch", 1, 0)]),
+        ("xy", [("branch", 1, 0), ("last", 1, 0)]),
+        ("abcdefgh", [("reused", 8, 1)]),
+        ("abcdefghxyz", [("extended", 10, 1), ("last", 1, 1)]),
+        ("abcdefxyz", [("extended", 8, 1), ("last", 1, 1)]),
+        ("abcdexyz", [("reused", 5, 1), ("branch", 2, 0), ("last", 1, 0)]),
+    ],
+)
+def test_prompt_is_a_next_turn_only_if_it_continues_most_of_an_earlier_one(prompt, parts):
+    history = Recorder()
+    history.release("abcdefgh", 1)
+    visits = history.release(prompt, 11)
+    assert describe(visits) == parts
+    assert history.find_class(make_keys(prompt)[-1]) == visits[-1].class_
+
+
+def test_shared_prefix_counts_its_turns_apart_from_the_conversation_after_it():
+    history = Recorder()
+    history.release("abcdefgh", 1)
+    history.release("abwxyz", 11)
+    assert describe(history.release("abwxyz12", 21)) == [("reused", 2, 2), ("extended", 5, 1), ("last", 1, 1)]
+
+
+def test_class_has_the_turns_the_mean_pause_and_the_number_of_new_blocks():
+    history = Recorder()
+    history.release("abcdefgh", 1)
+    history.release("abcdefgh", 5)
+    visit, _ = history.release("abcdefghxyz", 30)
+    assert visit.pause == pytest.approx(10), "the geometric mean of 4 and 25"
+    assert np.unravel_index(visit.class_, SHAPE) == (KINDS.index("extended"), 2, 4, 1)
+
+
+def test_hit_right_after_a_restore_is_no_new_turn():
+    history = Recorder()
+    history.release("a", 1)
+    assert describe(history.release("a", 1.01)) == [("reused", 1, 0)]
+    assert history.reuses == [(1.0, None)]
+
+
+def test_missed_block_counts_as_one_reuse_across_lookups_and_its_replacement():
+    history = Recorder()
+    history.release("abcde", 1)
+    history.count_miss(make_keys("ab"), 0, 11)
+    history.count_miss(make_keys("ab"), 0, 12)
+    history.count_miss(make_keys("abc"), 0, 13)
+    history.release("abcd", 14, is_hit=False)
+    assert history.reuses == [(0.5, 10), (0.25, 12), (0.25, 13)]
+
+
+def test_lru_applies_while_missed_blocks_are_not_stored_again():
+    history = Recorder()
+    history.release("a", 1)
+    history.release("a", 2)
+    assert history.should_follow_lru
+    history.release("a", 3, is_hit=False)
+    assert not history.should_follow_lru
+    history.release("b" * 20, 4)
+    history.count_miss(make_keys("b" * 20), 0, 5)
+    assert history.should_follow_lru
+
+
+@pytest.mark.parametrize("is_hit", [True, False])
+def test_lru_applies_after_many_misses_that_it_would_have_avoided(is_hit):
+    history = Recorder()
+    for now in range(1, 7):
+        history.release("abcdefghij", now, is_hit=is_hit and now > 2)
+    assert history.should_follow_lru != is_hit
+
+
+def test_value_stays_whole_and_its_first_key_stands_for_all_its_blocks():
+    history = Recorder()
+    history.expect_values()
+    assert describe(history.release("abcd", 1)) == [("branch", 4, 0)]
+    history.count_miss(make_keys("a"), 0, 11)
+    assert describe(history.release("awxyz", 12, is_hit=False)) == [("reused", 5, 1)]
+    assert history.reuses == [(1.0, 10)]
+    history.release("a", 20)
+    assert describe(history.release("awxyz", 20.01)) == [("reused", 5, 2)]
+
+
+@pytest.mark.parametrize(("length", "num_between", "has_values"), [(2, 0, True), (5, 62, True), (5, 63, False), (1, 0, False)])
+def test_four_close_misses_of_only_a_chains_first_key_show_that_the_pool_stores_values(length, num_between, has_values):
+    history = Recorder()
+    for letter in "abcd":
+        assert not history.has_values
+        for _ in range(num_between):
+            history.release("z", 1)
+        history.release(letter * length, 1)
+        history.count_miss(make_keys(letter), 0, 2)
+    assert history.has_values == has_values

@@ -1,0 +1,138 @@
+"""The pressure that autoscalers read. Unless a test says otherwise, each pool has two instances."""
+
+import pytest
+
+from kvferry.router.admission.pressure import Load, Pressure, Work, measure_pressure, measure_work
+from kvferry.router.fleet.registry import Registry
+from tests.router.admission.pools import NOW, Pools
+
+
+def measure(pools, others=None, model="m"):
+    return measure_pressure(pools, pools.controller, NOW, others)[model]
+
+
+def occupy_decodes(pools, num_requests, num_tokens=0):
+    for record in pools.decodes:
+        record.load = num_requests
+        record.backlog.num_decodes = num_requests
+        record.backlog.decode_tokens = num_tokens
+        record.backlog.capacity_tokens = 10_000
+
+
+@pytest.mark.parametrize(("max_backlog", "expected"), [(4, 0.25), (0, 0.5)])
+@pytest.mark.parametrize("size", [1, 2])
+def test_prefill_pressure_is_the_used_share_of_the_backlog_limit_or_its_default(size, max_backlog, expected):
+    pools = Pools(size, max_backlog=max_backlog)
+    pools.occupy_prefills(1)
+    assert measure(pools) == Pressure(expected, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("limits", "num_tokens", "expected"),
+    [({}, 1000, 0.25), ({}, 6000, 0.6), ({"tpot_objective": 0.1}, 1000, 0.74)],
+    ids=["slots", "KV", "TPOT"],
+)
+@pytest.mark.parametrize("size", [1, 2])
+def test_decode_pressure_is_the_used_share_of_the_scarcest_resource(size, limits, num_tokens, expected):
+    pools = Pools(size, **limits)
+    pools.profile.step.coefficients = (0.01, 0.001, 0)
+    assert measure(pools).decode == 0
+    occupy_decodes(pools, 64, num_tokens)
+    assert measure(pools).decode == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(2, (1.75, 1.5)), (1, (0.5, 2.25))], ids=["prefill", "decode"])
+def test_queued_requests_of_all_routers_count_against_the_pool_that_delays_them(seconds, expected):
+    pools = Pools()
+    pools.occupy_prefills(5)
+    pools.submit(1000)
+    pools.occupy_prefills(seconds)
+    occupy_decodes(pools, 3, 15_000)
+    others = Work(queued={"m": Load(2, 2.0)})
+    assert measure(pools, others) == Pressure(*expected, num_queued=1, queued_tokens=1000)
+    assert measure(pools, others, "other") == Pressure(0, 0, 0, 0)
+
+
+def test_pools_without_ready_instances_have_full_pressure():
+    pools = Pools()
+    for record in pools.prefills + pools.decodes:
+        record.is_ready = False
+    assert measure(pools) == Pressure(1, 1, 0, 0)
+
+
+def test_starting_router_reports_only_the_models_whose_instances_it_has_probed():
+    pools = Pools()
+    instances = [record.instance for record in pools.registry.records.values()]
+    pools.registry = Registry()
+    pools.registry.set_instances(instances, 0)
+    for status in pools.registry.statuses():
+        if status.pair.model == "m":
+            pools.registry.record_probe(status.pair, None, 0)
+    assert list(measure_pressure(pools, pools.controller, NOW)) == ["m"]
+
+
+@pytest.mark.parametrize(("used_tokens", "num_tokens"), [(None, 2000 + 3 * 1024), (8000, 8000 - 2 * 256), (100, 2000)])
+def test_requests_that_bypass_the_routers_count_by_the_engines_tokens_or_an_estimate(used_tokens, num_tokens):
+    pools = Pools(1)
+    occupy_decodes(pools, 2, 2000)
+    pools.decodes[0].backlog.num_foreign = 3
+    pools.decodes[0].backlog.used_tokens = used_tokens
+    assert measure(pools).decode == pytest.approx(num_tokens / 10_000)
+
+
+@pytest.mark.parametrize(("max_requests", "expected"), [(None, 32 / 256), (16, 8 / 16)])
+def test_other_routers_requests_count_once_and_not_against_this_routers_limit(max_requests, expected):
+    """The engine has 32 requests: 8 of this router, 10 of another, of which 4 are mirrored here, and 14 from elsewhere."""
+    pools = Pools(1, max_requests=max_requests)
+    occupy_decodes(pools, 12)
+    [record] = pools.decodes
+    record.num_mirrored = 4
+    record.backlog.num_mirrored_decodes = 4
+    record.backlog.num_foreign = 20
+    record.backlog.used_tokens = 1
+    assert measure(pools, Work({record.instance.name: Load(10, 0, 10)})).decode == expected
+
+
+def test_reported_prefills_replace_their_share_of_the_estimate_for_foreign_ones():
+    pools = Pools(1, max_backlog=1)
+    [record] = pools.prefills
+    record.backlog.num_foreign = 4
+    record.backlog.set_foreign_prefills(8, NOW)
+    assert measure(pools).prefill == 8
+    assert measure(pools, Work({record.instance.name: Load(1, 0.5)})).prefill == 6.5
+
+
+def test_router_reports_only_its_own_share_of_the_work():
+    pools = Pools(max_requests=1, max_queue=1)
+    pools.submit()
+    pools.submit(3000)
+    occupy_decodes(pools, 4, 4000)
+    shared, foreign = pools.decodes
+    foreign.num_mirrored = 4
+    shared.num_mirrored = 1
+    shared.backlog.num_mirrored_decodes = 1
+    shared.backlog.mirrored_tokens = 500
+    shared.backlog.set_foreign_prefills(2, NOW)
+    work = measure_work(pools.decodes, pools.controller, NOW)
+    assert work == Work({shared.instance.name: Load(3, 1.5, 3, 3500)}, {"m": Load(1, 3.0)})
+
+
+def test_work_of_several_routers_adds_up():
+    total = Work()
+    for _ in range(2):
+        total.add(Work({"instance": Load(1, 2, 3, 4)}, {"m": Load(5, 6)}))
+    assert total == Work({"instance": Load(2, 4, 6, 8)}, {"m": Load(10, 12)})
+
+
+def test_mirrored_prefill_counts_only_through_its_own_routers_report():
+    pools = Pools(1, max_backlog=1)
+    [record] = pools.prefills
+    record.backlog.add_prefill(3, 1, NOW)
+    record.backlog.mirrored_prefill_seconds = 3
+    assert measure(pools, Work({record.instance.name: Load(1, 3)})).prefill == 3
+
+
+def test_local_prefills_of_a_decode_instance_count_as_prefill_pressure():
+    pools = Pools(1, max_backlog=1)
+    pools.decodes[0].backlog.set_foreign_prefills(3, NOW)
+    assert measure(pools).prefill == 3

@@ -1,0 +1,163 @@
+"""Which requests the continuous audit samples, and how many tokens it may compute for them."""
+
+import asyncio
+import logging
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry.common.protocol.sketches import Outcome, Verdict
+from kvferry.errors import ProtocolError
+from kvferry.router.audit import sampling
+from kvferry.router.audit.sampling import OVERHEAD_TOKENS, Budget, ContinuousAudit
+
+RATE = 0.5
+AUDIT_TOKENS = 500 - OVERHEAD_TOKENS  # Requests repay one audit by computing 1,000 tokens.
+
+
+class Metric:
+    def __init__(self, counts, name):
+        self.counts = counts
+        self.name = name
+
+    def labels(self, label):
+        return Metric(self.counts, label)
+
+    def inc(self, amount=1):
+        self.counts[self.name] += amount
+
+
+class Rig:
+    """A sampler, with this object as its auditor and as its source of random numbers."""
+
+    def __init__(self):
+        self.draw = 0.0
+        self.verdict = Verdict(Outcome.RIGHT)
+        self.error = None
+        self.waiting = []
+        self.collected = []
+        self.findings = []
+        self.counts = Counter()
+        metrics = SimpleNamespace(counter=lambda name: Metric(self.counts, name))
+        cluster = SimpleNamespace(metrics=metrics, gate=SimpleNamespace(controller=self))
+        self.sampler = ContinuousAudit(RATE, cluster, self, self.act)
+
+    def random(self):
+        return self.draw
+
+    def create_mark(self, action):
+        return "mark"
+
+    async def collect(self, request, mark):
+        self.collected.append(request)
+        if self.error:
+            raise self.error
+        return ["sketch"]
+
+    async def check(self, audit):
+        audit.num_computed = AUDIT_TOKENS
+        audit.verdict = self.verdict
+        audit.finding = "finding" if self.verdict.outcome is Outcome.WRONG else None
+
+    async def act(self, audit, request):
+        self.findings.append((audit.tenant, request))
+
+    def start(self, path="/v1/completions", size=0, prompt_tokens=0, cached_tokens=None, pair="pair", refusal=None):
+        call = SimpleNamespace(path=path, size=size, audit=None)
+        run = SimpleNamespace(pair=pair, prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
+        request = SimpleNamespace(call=call, run=run, refusal=refusal)
+        self.sampler.start(request)
+        return request
+
+    async def finish(self, request):
+        self.sampler.finish(request, "acme")
+        await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def rig(monkeypatch):
+    rig = Rig()
+    monkeypatch.setattr(sampling, "random", rig)
+    task = asyncio.create_task(rig.sampler.run())
+    yield rig
+    task.cancel()
+    await asyncio.wait([task])
+
+
+def test_rate_of_one_has_no_budget():
+    budget = Budget(1.0)
+    budget.spend(10**9)
+    assert budget.is_available
+
+
+def test_long_time_without_audits_saves_only_a_bounded_budget():
+    budget = Budget(RATE)
+    budget.earn(10**9)
+    budget.spend(100_000)
+    assert budget.is_available
+    budget.spend(100_000)
+    assert not budget.is_available
+
+
+async def test_only_generation_requests_are_sampled_at_the_rate(rig):
+    assert not rig.start(path="/tokenize").call.audit
+    rig.draw = RATE - 0.01
+    assert rig.start().call.audit
+    rig.draw = RATE
+    assert not rig.start().call.audit
+
+
+@pytest.mark.parametrize("error", [None, ProtocolError("no sketch"), RuntimeError("a bug")])
+async def test_at_most_eight_requests_await_their_audit_however_audits_end(rig, error, caplog):
+    rig.error = error
+    requests = [rig.start(prompt_tokens=10_000) for _ in range(9)]
+    assert [bool(each.call.audit) for each in requests] == [True] * 8 + [False]
+    for request in requests[-3:]:
+        await rig.finish(request)
+    assert [bool(rig.start().call.audit) for _ in range(3)] == [True, True, False]
+    assert len(caplog.records) == (2 if error else 0)
+    assert rig.counts["right"] == (0 if error else 2)
+
+
+@pytest.mark.parametrize(
+    ("fields", "num_computed"),
+    [
+        ({"prompt_tokens": 600, "size": 40}, 600),
+        ({"prompt_tokens": 600, "cached_tokens": 500}, 100),
+        ({"size": 2400}, 600),
+        ({"size": 400, "cached_tokens": 500}, 0),
+        ({"prompt_tokens": 600, "path": "/tokenize"}, 0),
+        ({"prompt_tokens": 600, "pair": None}, 0),
+        ({"prompt_tokens": 600, "refusal": "too long"}, 0),
+    ],
+    ids=str,
+)
+async def test_sampling_pauses_until_computed_tokens_have_repaid_an_audit(rig, fields, num_computed):
+    await rig.finish(rig.start())
+    await rig.finish(rig.start(**fields))
+    await rig.finish(rig.start(prompt_tokens=999 - num_computed))
+    assert not rig.start().call.audit
+    await rig.finish(rig.start(prompt_tokens=1))
+    assert rig.start().call.audit
+    assert rig.counts == {"right": 1, "audit_tokens": AUDIT_TOKENS}
+
+
+async def test_queued_requests_stop_audits_but_sketches_are_still_collected(rig):
+    request = rig.start()
+    rig.waiting.append("another request")
+    assert not rig.start().call.audit
+    await rig.finish(request)
+    assert rig.collected == [request]
+    assert rig.counts == {"untested": 1, "audit_tokens": 0}
+
+
+@pytest.mark.parametrize("outcome", Outcome)
+async def test_only_findings_are_acted_on_and_only_untested_audits_log_their_reason(rig, outcome, caplog):
+    caplog.set_level(logging.INFO)
+    rig.verdict = Verdict(outcome, reason="the reason")
+    request = rig.start()
+    await rig.finish(request)
+    assert rig.findings == ([("acme", request)] if outcome is Outcome.WRONG else [])
+    assert ("the reason" in caplog.text) == (outcome is Outcome.UNTESTED)
+    assert rig.counts[outcome.value] == 1
