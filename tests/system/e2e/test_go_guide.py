@@ -13,7 +13,7 @@ from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import started
 
 PAGE = "operate/go.md"
-PROMPT = "The Go example looks for this prompt in the cache of every instance, and then pins the blocks that it has found."
+PROMPT = " ".join(str(number) for number in range(1, 101))
 HAS_PROGRAMS = all(map(shutil.which, ("go", "protoc", "protoc-gen-go", "protoc-gen-go-grpc")))
 HAS_LIBRARY = Path("/usr/share/gocode/src/google.golang.org/grpc").is_dir()
 
