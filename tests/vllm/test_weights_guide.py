@@ -1,0 +1,87 @@
+"""The calls in docs/operate/weights.md update a pair of real vLLM instances, which then hand off again."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+
+import httpx
+import pytest
+from transformers import AutoModelForCausalLM
+
+import kvferry
+from tests.support.daemons import eventually
+from tests.support.guides import read_blocks
+from tests.support.tiny_models import tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.deployment import Deployment, wait_for_handoffs
+from tests.vllm.fleet import expected_tokens, make_adapter, make_prompts
+
+PAGE = "operate/weights.md"
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
+
+
+async def run_on_each(instances, command, expected_output):
+    for instance in instances:
+        environment = os.environ | {"ENGINE": instance.url}
+        output = await asyncio.to_thread(subprocess.check_output, ["sh", "-ec", command], env=environment, text=True)
+        assert output.startswith(expected_output)
+
+
+def publish_from_trainer(instances, checkpoint):
+    [code] = read_blocks(PAGE, "python")
+    model = AutoModelForCausalLM.from_pretrained(checkpoint)
+    engines = [instance.url for instance in instances]
+    with kvferry.Client() as trainer:
+        exec(code, {"httpx": httpx, "trainer": trainer, "model": model, "engines": engines, "step": 300})  # noqa: S102
+
+
+async def test_pair_hands_off_after_each_documented_update(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    reload, load, unload, set_version = read_blocks(PAGE, "sh")
+    prompts = make_prompts("weights guide", count=1)
+    async with contextlib.AsyncExitStack() as stack:
+        deployment = Deployment(tmp_path, stack)
+        pair = await deployment.start_pair(tiny_llama(tmp_path / "step-0", head_dim=32), "--enable-lora", "--enable-lora")
+        _, decode = pair
+        router = await deployment.start_router(decode)
+
+        async def is_whole():
+            return (await router.http.get("/ready")).json()["why"] is None
+
+        async def check_serves(checkpoint, **fields):
+            await wait_for_handoffs(router, decode)
+            await eventually(is_whole, "the fleet is whole", 60)
+            async with decode.counts(received=1, lost=0):
+                assert await router.generate(prompts, **fields) == expected_tokens(checkpoint, prompts)
+
+        async def is_degraded():
+            return not await is_whole()
+
+        async def update_in_turn(command):
+            await run_on_each(pair[:1], command, '{"results":[null]}')
+            await eventually(is_degraded, "the router has noticed the first update", 60)
+            await run_on_each(pair[1:], command, '{"results":[null]}')
+
+        reloaded = tiny_llama(tmp_path / "step-200", 1, head_dim=32)
+        await update_in_turn(reload.replace("/models", str(tmp_path)))
+        await check_serves(reloaded)
+
+        merged = make_adapter(reloaded, tmp_path / "v2", seed=1)
+        await run_on_each(pair, load.replace("/adapters", str(tmp_path)), "Success")
+        await check_serves(merged, model="tuned-v2")
+        await run_on_each(pair, unload.replace("tuned-v1", "tuned-v2"), "Success")
+
+        await update_in_turn(set_version)
+        await check_serves(reloaded)
+        assert "weights identified by version: run-7/step-1" in decode.log.read_text()
+
+        trained = tiny_llama(tmp_path / "step-300", 2, head_dim=32)
+        await asyncio.to_thread(publish_from_trainer, pair, trained)
+        await check_serves(trained)
