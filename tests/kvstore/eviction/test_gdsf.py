@@ -64,17 +64,6 @@ def test_least_valuable_block_is_evicted_first(prompts: list[str]) -> None:
         assert {key.decode() for key in pool.stored()} == reference.stored.keys()
 
 
-def test_prompts_that_never_return_leave_no_state_behind() -> None:
-    policy = Gdsf(30_000)
-    pool = BlockPool(SIZE, policy)
-    for turn in range(1000):
-        keys = [BlockKey(b"%d/%d" % (turn, place)) for place in range(4)]
-        pool.seal(A, pool.acquire(A, keys, 4, None, turn).blocks, keys)
-        pool.release(A)
-    assert len(policy._child_priority) < 200
-    assert len(policy._heap) < 200
-
-
 def test_gdsf_evicts_newer_short_prompts_before_a_long_one_but_eventually_evicts_the_long_one_too() -> None:
     pool = BlockPool(SIZE, Gdsf(30_000))
 

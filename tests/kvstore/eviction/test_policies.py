@@ -138,3 +138,11 @@ def test_adaptive_evicts_keys_that_form_a_cycle():
     release(policy, "a", 1, after=last)
     release(policy, "bc", 2, after=first)
     assert [len(policy.evict(2)) for _ in range(3)] == [2, 1, 0]
+
+
+def test_adaptive_separates_the_chains_of_one_release():
+    policy = Adaptive(16)
+    [parent] = release(policy, "p", 1)
+    blocks = release(Lru(), "ab") + release(Lru(), "cd", after=parent)
+    policy.add(reversed(blocks), 2)
+    assert spell(policy.evict(5)) == "badcp"

@@ -97,3 +97,15 @@ def test_witness_may_have_a_few_stray_pages(pages, is_wrong):
 
 def test_scale_is_judged_against_the_nearest_recomputation():
     assert compare(EXACT, [split(KV * 1.08), EXACT]).verdict.outcome is Outcome.RIGHT
+
+
+def test_witness_is_wrong_if_one_of_its_recomputations_differs_in_scale():
+    assert compare(EXACT, witnesses=[EXACT, split(KV * 1.08)]).is_witness_wrong
+
+
+def test_noise_between_the_witness_own_recomputations_is_not_held_against_it():
+    witnesses = [KV.copy(), KV.copy()]
+    for seed, witness in enumerate(witnesses):
+        witness[4:] = shift(KV[4:], 0.9, seed)
+    assert compare(EXACT, witnesses=[split(witnesses[0])]).is_witness_wrong
+    assert not compare(EXACT, witnesses=map(split, witnesses)).is_witness_wrong

@@ -124,3 +124,28 @@ def test_four_close_misses_of_only_a_chains_first_key_show_that_the_pool_stores_
         history.release(letter * length, 1)
         history.count_miss(make_keys(letter), 0, 2)
     assert history.has_values == has_values
+
+
+@pytest.mark.parametrize(("length", "is_behind"), [(40, True), (200, False)])
+def test_missed_lookups_count_against_the_policy_only_within_the_reach_of_lru(length, is_behind):
+    history = Recorder()
+    history.release("a" * 20, 1)
+    for now in range(2, 5):
+        history.release("b" * length, now)
+    history.count_miss(make_keys("a" * 20), 0, 5)
+    history.count_miss(make_keys("b" * 20), 0, 5)
+    assert history.guard.is_behind == is_behind
+
+
+def test_miss_right_after_a_release_counts_as_a_reuse():
+    history = Recorder()
+    history.release("a", 1)
+    history.count_miss(make_keys("a"), 0, 1)
+    assert history.reuses == [(1.0, 0)]
+
+
+def test_forgotten_keys_join_the_next_known_visit():
+    history = Recorder()
+    history.release("abcde", 1)
+    history.find_visits = lambda keys: [1, 0, 0, 1]
+    assert describe(history.release("abcd", 11)) == [("reused", 4, 1)]

@@ -1,0 +1,75 @@
+"""How the adaptive policy applies its model, in the native core and in Python. Each letter of a prompt is a block."""
+
+import pytest
+
+from kvferry.kvstore import native_pool
+from kvferry.kvstore.eviction.adaptive.policy import Adaptive
+from kvferry.kvstore.pool import BlockPool
+from tests.kvstore.eviction.adaptive.test_history import make_keys
+
+
+class Rig:
+    """A pool whose model is fixed. It values old blocks most, so it evicts in the opposite order to LRU."""
+
+    def __init__(self):
+        self.policy = Adaptive(4)
+        self.pool = BlockPool(4, self.policy)
+        self.history = self.policy._history
+        self.reuse_ages = []
+        model = self.history.model
+        model.refit = lambda now: None
+        model.values[:] = range(1, model.values.shape[1] + 1)
+        model.add_reuse = lambda release, fraction, age: self.reuse_ages.append(age)
+        self.now = 0
+
+    def trust_model(self):
+        self.history.guard.count_replaced(1)
+
+    def serve(self, *prompts):
+        """Serve the prompts 10 s apart, and return the letters that are cached afterwards."""
+        for prompt in prompts:
+            self.now += 10
+            keys = make_keys(prompt)
+            acquired = self.pool.acquire("owner", keys, len(keys), None, self.now)
+            self.pool.seal("owner", acquired.blocks, keys)
+            self.pool.release("owner")
+        return "".join(sorted(key.decode().strip()[-1] for key in self.pool.stored()))
+
+
+@pytest.fixture(params=["default", "python"])
+def rig(request, monkeypatch):
+    if request.param == "python":
+        monkeypatch.setattr(native_pool, "IS_AVAILABLE", False)
+    return Rig()
+
+
+def test_lru_applies_until_the_model_is_trusted(rig):
+    assert rig.serve(*"abcde") == "bcde"
+    rig.trust_model()
+    assert rig.serve(*"fg") == "bcdg"
+
+
+def test_new_blocks_are_spared_until_enough_others_were_evicted(rig):
+    rig.trust_model()
+    rig.policy.spare_latest(2)
+    assert rig.serve(*"abcdef") == "cdef"
+    assert rig.serve(*"ghijkl") == "cjkl", "j has just outlasted the evictions for k and l"
+
+
+@pytest.mark.parametrize(("has_values", "cached"), [(False, "abcy"), (True, "abxy")])
+def test_partly_evicted_value_is_evicted_before_anything_else(rig, has_values, cached):
+    rig.trust_model()
+    if has_values:
+        rig.policy.expect_values()
+    assert rig.serve("abcd", "x", "y") == cached
+
+
+def test_model_learns_the_age_of_hits_and_of_misses(rig):
+    rig.serve("a", "b", "a", "wxyz")
+    rig.policy.count_miss(make_keys("a"), 0)
+    assert rig.reuse_ages == pytest.approx([20, 10], abs=0.1)
+
+
+def test_lru_is_credited_only_with_the_room_that_the_policy_has(rig):
+    rig.serve("a", "bc")
+    assert rig.history.guard.num_cached == 3
