@@ -16,7 +16,7 @@ from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoW
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.coverage import encode_coverage
 from kvferry.router.api.tenants import Tenant
-from kvferry.router.audit.auditor import Audit, Auditor, Served
+from kvferry.router.audit.auditor import Audit, Auditor, Served, estimate_handoff_seconds
 from kvferry.router.audit.engines import CALL_SECONDS, Target, build_body
 from kvferry.router.audit.prompts import NoTokenIdsError, Rehearsal, build_pair, create_request, name_ranks
 from kvferry.router.backends.proxy.backend import ProxyBackend
@@ -143,7 +143,7 @@ class _Call:
             response.transfer_seconds = report.transfer_seconds
             response.added_seconds = report.tail_seconds
         elif served:
-            response.added_seconds = served[-1].sketch.wait_seconds
+            response.added_seconds = estimate_handoff_seconds(served)
         return served
 
 

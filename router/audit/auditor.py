@@ -260,6 +260,15 @@ class Auditor:
         return replace(order, version=VERSION).encode(self._get_key())
 
 
+def estimate_handoff_seconds(served: Sequence[Served]) -> float:
+    """Return the time that a hand-off added, from the engines' own waits. Use this if no sidecar has reported the transfer."""
+    *prefills, decode = served
+    seconds = decode.sketch.wait_seconds
+    if prefills and decode.target.is_sglang:  # Its decode instance gets the request at once, and so also waits for the prefill.
+        seconds -= prefills[0].sketch.wait_seconds
+    return max(0.0, seconds)
+
+
 def _judge_copy(sketch: Sketch, sources: Sequence[Sketch]) -> Verdict:
     """Compare digests. What they do not cover is ``skipped``, and left to the recomputation."""
     copy = compare_copy(sketch, sources)

@@ -147,6 +147,8 @@ class Servers(contextlib.ExitStack):
         ]
         if any(each.startswith("--attn-dp-size") for each in arguments):  # SGLang takes the ports that follow this one.
             command.append(f"--dist-init-addr=127.0.0.1:{min(islice(ports, 16))}")
+            if healthy_fleets.IS_ON:  # An idle rank would hold up the others for a second, which verify rightly reports as slow.
+                command.remove("--sleep-on-idle")
         if overlaps:
             command.remove("--disable-overlap-schedule")
         if (size := tp_size * pp_size) > 1:
@@ -228,8 +230,9 @@ class Servers(contextlib.ExitStack):
         port = next(ports)
         directory = f"127.0.0.1:{next(ports)}"
         command = [PRELOADED_ROUTER, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
-        if healthy_fleets.IS_ON:
+        command += arguments
+        if healthy_fleets.IS_ON:  # This comes last, so that it replaces the test's own key.
             command.append(f"--admin-key={verify.ADMIN_KEY}")
-        router = self.start(name, [*command, *arguments], port, ready_path="/ready")
+        router = self.start(name, command, port, ready_path="/ready")
         router.directory = directory
         return router

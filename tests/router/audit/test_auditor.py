@@ -9,7 +9,7 @@ from kvferry.common.protocol.audits import Engine, Sketch
 from kvferry.common.protocol.copies import CopyVerdict
 from kvferry.common.protocol.sketches import Outcome
 from kvferry.errors import DeadlineExceededError, ProtocolError
-from kvferry.router.audit.auditor import Audit, Auditor, Served
+from kvferry.router.audit.auditor import Audit, Auditor, Served, estimate_handoff_seconds
 from tests.fakes.noisy_kv import draw_kv, shift, split
 
 KV = draw_kv(0, (4, 2, 4))
@@ -42,6 +42,14 @@ async def check(*served, **options):
     audit = Audit("tenant", list(served), **options)
     await Auditor([], lambda: "key").check(audit)
     return audit
+
+
+@pytest.mark.parametrize(
+    ("is_sglang", "waits", "seconds"), [(True, (2, 2.25), 0.25), (True, (2, 1.75), 0), (True, (2,), 2), (False, (2, 0.25), 0.25)]
+)
+def test_time_added_by_a_handoff_excludes_the_prefill(is_sglang, waits, seconds):
+    served = [Served(FakeTarget("a", None, is_sglang), replace(sketch(KV), wait_seconds=wait)) for wait in waits]
+    assert estimate_handoff_seconds(served) == seconds
 
 
 @pytest.mark.parametrize(("error", "outcome"), [(DeadlineExceededError("busy"), "untested"), (ProtocolError("no key"), "wrong")])
