@@ -44,6 +44,11 @@ class Contender:
         self._cpu_after_turn: Counters = {}
         self._idle_since = time.monotonic()
 
+    @property
+    def parts(self) -> Mapping[int, str]:
+        """The part that each of the setup's processes plays, such as ``decode-0 core``, by process ID."""
+        return self._parts
+
     async def wait_until_ready(self) -> None:
         ready_route = "/health" if self._config.engine is Engine.VLLM else "/ready"
         for url in (*self._endpoints.prefills, self._endpoints.decode):

@@ -12,7 +12,7 @@ from rich.table import Table
 from kvferry.bench.turns.config import BenchTurnsConfig, Setup
 from kvferry.bench.turns.counters import Counters
 from kvferry.bench.turns.results import CaseResult, Row, compute_idle_load
-from kvferry.bench.vllm.pairs import format_estimate
+from kvferry.bench.vllm.pairs import estimate_median, format_estimate
 from kvferry.bench.vllm.setups import read_thread_settings
 from kvferry.common.terminal import create_console
 from kvferry.config import Engine
@@ -24,15 +24,26 @@ _PARTS = {"router": "router", "sidecar": "sidecars", "api": "API servers", "core
 
 @dataclass(slots=True)
 class Report:
-    """The results so far. ``long_outputs`` has the turns that measure the time per output token."""
+    """The results so far.
+
+    Attributes:
+        long_outputs: The turns that measure the time per output token (TPOT).
+        shared_core_ratios: kvferry's TPOT divided by the peer's, for each turn in which their decode engines shared a CPU core.
+    """
 
     config: BenchTurnsConfig
     cases: list[CaseResult] = field(default_factory=list)
     long_outputs: CaseResult | None = None
+    shared_core_ratios: list[float] = field(default_factory=list)
 
     def encode(self) -> bytes:
         settings = {name: getattr(self.config, name) for name in ("engine", "model", "fastokens", "new_tokens", "store_bytes")}
-        results = {"threads": read_thread_settings(), "cases": self.cases, "long_outputs": self.long_outputs}
+        results = {
+            "threads": read_thread_settings(),
+            "cases": self.cases,
+            "long_outputs": self.long_outputs,
+            "shared_core_ratios": self.shared_core_ratios,
+        }
         return msgspec.json.encode(settings | results)
 
     def show(self) -> None:
@@ -87,6 +98,9 @@ class Report:
         if result.tpot_ratio:
             yield f"Time per output token, kvferry / peer: {format_estimate(result.tpot_ratio, 1, 3)}"
             yield f"Time per output token, kvferry - peer: {format_estimate(result.added_tpot, 1e3, 3)} ms"
+        if ratios := self.shared_core_ratios:
+            ratio = format_estimate(estimate_median(ratios), 1, 3)
+            yield f"Time per output token on a shared core, kvferry / peer: {ratio} over {len(ratios)} turns"
 
     def _describe_checks(self) -> Iterator[str]:
         rows = list(self._list_rows())

@@ -112,6 +112,24 @@ def summarize_case(case: Case, turns: Turns) -> CaseResult:
     )
 
 
+def compare_simultaneous(ours: Sequence[float], peer: Sequence[float]) -> float | None:
+    """Return the ratio of two streams' TPOT while both were steady, or None if they hardly overlapped.
+
+    The arguments are the arrival times of the tokens, on the same clock.
+    """
+    if min(len(ours), len(peer)) <= _UNSTEADY_TOKENS:
+        return None
+    start = max(ours[_UNSTEADY_TOKENS], peer[_UNSTEADY_TOKENS])
+    end = min(ours[-1], peer[-1])
+    tpots = []
+    for stream in (ours, peer):
+        arrivals = [seconds for seconds in stream if start <= seconds <= end]
+        if len(set(arrivals)) < 2:
+            return None
+        tpots.append((arrivals[-1] - arrivals[0]) / (len(arrivals) - 1))
+    return tpots[0] / tpots[1]
+
+
 def compute_idle_load(results: Sequence[CaseResult], setup: Setup) -> dict[str, float]:
     """Return each part's CPU seconds per second between a setup's turns."""
     pauses = [turn.pause_before for result in results for turn in result.turns[setup]]

@@ -13,13 +13,14 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from tokenizers import Tokenizer, models, pre_tokenizers
 
+from kvferry.bench.turns.affinity import reserve_core
 from kvferry.bench.turns.apis import Codec
 from kvferry.bench.turns.config import Api, BenchTurnsConfig, DecodeCache, Setup
 from kvferry.bench.turns.contender import Contender
 from kvferry.bench.turns.counters import find_flaw, parse_counters
 from kvferry.bench.turns.cpu import find_parts, read_cpu_by_part
 from kvferry.bench.turns.report import Report
-from kvferry.bench.turns.results import Case, Pause, Turn, summarize_case
+from kvferry.bench.turns.results import Case, Pause, Turn, compare_simultaneous, summarize_case
 from kvferry.bench.turns.runner import Runner
 from kvferry.bench.turns.setups import Deployment, Endpoints
 from kvferry.bench.turns.workload import Script
@@ -196,3 +197,20 @@ def test_sidecar_cpu_time_is_not_attributed_to_its_engine():
         parts = find_parts({"decode": os.getpid()})
         assert (parts[os.getpid()], parts[sidecar.pid]) == ("decode api", "decode sidecar")
         assert read_cpu_by_part(parts)["decode sidecar"] >= 0.05
+
+
+def test_simultaneous_streams_are_compared_only_while_both_run():
+    ours = [*range(0, 500, 5), *range(500, 2700, 11)]
+    peer = [*range(500, 2700, 10), *range(2700, 3100, 5)]
+    assert compare_simultaneous(ours, peer) == pytest.approx(1.1)
+    assert compare_simultaneous(ours[:100], peer) is None
+    assert compare_simultaneous([], peer) is None
+
+
+def test_reserved_cpu_core_runs_only_its_owners_until_it_is_released():
+    cores = os.sched_getaffinity(0)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
+        with reserve_core([owner.pid], [other.pid]):
+            [reserved] = os.sched_getaffinity(owner.pid)
+            assert reserved not in os.sched_getaffinity(other.pid) or len(cores) == 1
+        assert os.sched_getaffinity(owner.pid) == os.sched_getaffinity(other.pid) == cores
