@@ -95,6 +95,7 @@ def check_pages(stack: Stack, difference: Difference, noise: Noise) -> Result:
     limits = np.maximum(limits, np.minimum(_DIVERGED_PAGE_FACTOR * _find_max_nearby(pooled), _DIVERGED_PAGE_ERROR))
     factors = np.where(noise.pages > _UNSTABLE_PAGE_NOISE, _UNSTABLE_PAGE_FACTOR, _MEASURED_PAGE_FACTOR)
     limits = np.maximum(limits, (factors * noise.pages)[:, None])
+    limits = np.maximum(limits, _UNSTABLE_PAGE_FACTOR * noise.outliers[:, None])
     scores = difference.errors / limits[..., None]
     is_erased = (stack.values[..., -1] == 0) & (difference.errors > _MIN_PAGE_LIMIT)
     scores[is_erased] = np.inf

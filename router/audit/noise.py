@@ -22,6 +22,7 @@ ROUNDING_FP8 = 0.055
 _FIRST_LAYER_SHARE = 0.125  # The first layer's KV has passed only one product.
 _MAX_GROWING_DEPTH = 9  # Later layers add little to a residual stream that has grown.
 _CROSS_INSTANCE_FACTOR = 2.0
+_OUTLIER_FACTOR = 18.0  # A multiple of the error that one layer adds. It is six times the predicted error of a deep layer.
 _WIDE_TYPES = ("float16", "float32", "half", "float", "bf16")
 
 
@@ -31,10 +32,13 @@ class Noise(NamedTuple):
     Attributes:
         blocks: ``[layers, blocks]``. Some tokens are noisier than others, for example where two experts are almost tied.
         pages: ``[layers]``: the largest distance that was measured for a single page, or 0.
+        outliers: ``[layers]``: the same for a layer and its two neighbors if the number formats cannot explain it, or else 0.
+            Such a distance shows heads that amplify rounding, whose worst errors are too rare for a few recomputations to show.
     """
 
     blocks: Floats
     pages: Floats
+    outliers: Floats
 
 
 def choose_rounding(details: Mapping[str, str]) -> float:
@@ -65,10 +69,13 @@ def estimate_noise(stack: Stack, rounding: float, pairs: Sequence[tuple[Floats, 
         pages = np.maximum(pages, errors.max(axis=(1, 2)))
         blocks = np.maximum(blocks, pool_heads(errors))
     layers = np.maximum(np.median(blocks, axis=1, keepdims=True), predict_noise(stack, rounding))
-    return Noise(np.maximum(blocks, layers), pages)
+    padded = np.pad(pages, 1)
+    outliers = np.max([padded[:-2], pages, padded[2:]], axis=0)
+    outliers[outliers < _OUTLIER_FACTOR * rounding] = 0
+    return Noise(np.maximum(blocks, layers), pages, outliers)
 
 
 def widen_noise(stack: Stack, noise: Noise) -> Noise:
     """Return the most noise that is credible between two instances, given that within each. The first layer gets no more."""
     factors = np.where(stack.depths > 0, np.float32(_CROSS_INSTANCE_FACTOR), np.float32(1))
-    return Noise(noise.blocks * factors[:, None], noise.pages)
+    return noise._replace(blocks=noise.blocks * factors[:, None])

@@ -88,6 +88,16 @@ def test_token_that_takes_another_expert_in_the_first_layer_is_no_fault(details,
     assert judge(split(served), [split(KV)] * 2, [split(served)] * 2, rounding).outcome is outcome
 
 
+@pytest.mark.parametrize(("layer", "outcome"), [(9, Outcome.RIGHT), (10, Outcome.RIGHT), (15, Outcome.WRONG)])
+def test_far_off_page_is_no_fault_near_a_layer_whose_recomputations_differ_far_beyond_rounding(layer, outcome):
+    """A healthy page of Pythia-160M in bfloat16 was off by 76% in layer 9, while recomputations differed by 32% in layer 10."""
+    second = KV.copy()
+    second[10, 2, 5, 0] += 0.32
+    served = KV.copy()
+    served[layer, 1, 1, 0] += 0.76
+    assert judge(split(served), [split(KV), split(second)], rounding=ROUNDING_16_BITS).outcome is outcome
+
+
 def test_audit_detects_a_recurrent_state_that_is_off_by_one_token():
     states = draw_kv(0, (48, 1, 1))
     references = [split(compute(states, seed), tensor="state 1") for seed in (1, 2)]
