@@ -45,10 +45,16 @@ async def test_blocks_of_extra_hicache_pools_are_evicted_with_their_kv_pages(tmp
         num_blocks = (await count_blocks())[0]
         await eventually(is_written, "all tiers have the blocks")
 
+    def list_objects():
+        return [each for each in objects.rglob("*") if each.is_file() and "#" not in each.name]
+
+    def has_short_run(keys):
+        return any(each.name == f"{keys[-1].hex()}.short" for each in list_objects())
+
     async def count_blocks():
-        """Return the blocks in memory, on disk and in objects."""
+        """Return the blocks in memory, on disk and in objects with whole runs."""
         status = await stores.call(target, api.GET_STATUS, Empty())
-        num_objects = sum(each.is_file() and "#" not in each.name for each in objects.rglob("*"))
+        num_objects = sum(each.suffix != ".short" for each in list_objects())
         return status.pool.cached, status.disk and status.disk.blocks, 8 * num_objects
 
     async def act_on_finding():
@@ -62,12 +68,15 @@ async def test_blocks_of_extra_hicache_pools_are_evicted_with_their_kv_pages(tmp
         [worker] = fleet.workers["p"]
         target = f"{fleet.controls['p']}#store0"
         await store(BRANCH_PAGES, STATE.derive(BRANCH_PAGES[-1:]), PAGES, state)
+        await eventually(lambda: has_short_run(PAGES) and has_short_run(BRANCH_PAGES), "the bucket has the pages")
         await fleet.admin("EvictPrefix", prefix=QUERY, tier="host")
         assert await count_blocks() == (10, 20, 16)
         await fleet.admin("EvictPrefix", prefix={"key": PAGES[-1].hex()[:8]})
         assert await count_blocks() == (10, 10, 16)
         await fleet.admin("EvictPrefix", prefix=QUERY, tier="object")
         assert await count_blocks() == (10, 10, 8)
+        assert not has_short_run(PAGES)
+        assert has_short_run(BRANCH_PAGES)
 
         await store(state)  # It has outlived its page.
         await fleet.admin("EvictPrefix", prefix=QUERY)
