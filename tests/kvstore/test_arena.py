@@ -163,8 +163,10 @@ def test_memory_is_released_if_it_cannot_be_reserved(monkeypatch: pytest.MonkeyP
 def test_array_view_of_an_arena_stays_writable_after_the_arena_is_closed() -> None:
     arena = create_arena(MIB, None)
     view = arena.array[:10]
+    view[1] = 2
     arena.close()
     view[0] = 1
+    assert view[:3].tolist() == [1, 2, 0]
 
 
 def test_file_backed_arena_leaves_no_entry_in_its_directory(tmp_path: Path) -> None:

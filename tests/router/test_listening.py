@@ -19,7 +19,8 @@ from kvferry.workers.session.sidecar_options import name_settings
 
 @pytest.mark.parametrize("seconds", [math.inf, 1e10, 1e-6])
 def test_router_socket_can_be_opened_with_an_infinite_huge_or_tiny_request_timeout(seconds: float) -> None:
-    _listen("127.0.0.1", 0, seconds).close()
+    with _listen("127.0.0.1", 0, seconds) as listener:
+        assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
 
 
 def test_listen_error_for_an_invalid_port_names_the_address() -> None:
