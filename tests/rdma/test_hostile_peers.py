@@ -6,13 +6,14 @@ import itertools
 import math
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path as FilePath
 
 import numpy as np
 import pytest
 
-from kvferry.errors import CancelledByCallerError
+from kvferry.errors import CancelledByCallerError, StaleGrantError
 from kvferry.handoff import Grant
 from kvferry.transfer.native.status import Status, Verb
 from kvferry.transfer.native.verbs import VerbsLink
@@ -158,4 +159,7 @@ def test_link_is_thread_safe_while_a_rail_is_added_and_lost_and_while_it_ends(ta
             peer.link.end()
             assert {end.result(PATIENCE) for end in ends} == {Status.PEER_LOST}
             assert polled.result(PATIENCE) > 0
+        for grant in grants:  # The link's end fails only the grants that it has used, and a thread may not have sent any write.
+            with suppress(StaleGrantError):
+                target.gate.revoke(grant, GIVEN_UP)
         target.gate.wait_all_free()
