@@ -120,12 +120,13 @@ async def refill(pair, model, seed):
 
 async def test_handoff_over_nixl_gives_the_expected_tokens(pair, model):
     [prompt] = make_prompts("equal", 1, 200)
+    start = len(pair.decode.log.read_text())  # Other tests make this pair's hand-offs fail.
     for each in (prompt[:70], prompt):  # The second finds a prefix in the decode instance's cache.
         assert await generate(pair.decode, [each], await pair.compute(each)) == expected_tokens(model, [each])
     await eventually(pair.all_free, "all blocks are free", 30)
     reports = [record.report for record in (await pair.source.status()).handoffs]
     assert {report.path for report in reports} == {Path.NIXL}
-    assert "hand-off failed" not in pair.decode.log.read_text()
+    assert "hand-off failed" not in pair.decode.log.read_text()[start:]
 
 
 @pytest.mark.skipif(not HAS_CHECKSUMS, reason="this vLLM has no enable_kv_checksum")

@@ -177,6 +177,8 @@ async def test_resuming_instance_adopts_the_original_prompt_max_tokens_and_sampl
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+# Other tests give the weights a version. The router notices only the change from a checkpoint, not that between two versions.
+@pytest.mark.usefixtures("first_in_module")
 async def test_causes_of_provoked_cache_misses_appear_in_sdk_responses_and_the_dashboard(pair):
     admin = {"authorization": f"Bearer {ADMIN_KEY}"}
 
