@@ -14,7 +14,7 @@ SETTLED_SECONDS = 1.5
 """How long a draining node must be idle before it stops.
 
 Routers poll the directory every 0.5 s and keep sending requests until they see the drain. The sidecar learns of such a request
-only after the engine's next step. This wait covers both delays, so that the node does not stop with a request on its way.
+only after the engine's next step. This wait covers both delays, so that the node does not stop with a request in flight.
 """
 
 

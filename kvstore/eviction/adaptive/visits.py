@@ -30,7 +30,7 @@ class Visit:
         last_key: Unused, as is ``acquired_at``. Both remain for compatibility with callers of earlier kvferry versions.
         number: The sequence number of this use, counted from 1.
         num_missed: How many of the blocks a later lookup has missed. They have already counted as reused, and must not count
-            again when they are stored anew.
+            again when they are next stored.
     """
 
     class_: int = 0

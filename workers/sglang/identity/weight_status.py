@@ -26,7 +26,7 @@ class WeightStatus:
     def publish(self, stale_version: str | None, *, in_session: bool) -> None:
         """Tell the HTTP process that the weight version ``stale_version`` no longer describes the loaded weights.
 
-        ``in_session`` means that a multi-step weight update is under way, during which no version describes them.
+        ``in_session`` means that a multi-step weight update is in progress, during which no version describes them.
         """
         if self._flag is not None:
             self._flag.close()

@@ -71,7 +71,7 @@ class WeightWatcher:
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
         self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
         self._update = Update()
-        # Whether a weight update is under way: vLLM has called start_weight_update, but not yet finish_weight_update.
+        # Whether a weight update is in progress: vLLM has called start_weight_update, but not yet finish_weight_update.
         self._in_session = False
         self._may_have_changed = False
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
