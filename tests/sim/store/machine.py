@@ -30,7 +30,7 @@ from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
 from kvferry.kvstore.daemon.pools import base, members
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.daemon.replication.replicator import Replicator
-from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, objects, restorer, slots
+from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, object_uploads, restorer, slots
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.objects import bucket, cooldown
@@ -221,7 +221,7 @@ class Machine:
             (disk, "_POLL_SECONDS", POLL_SECONDS),
             (disk, "_BUSY_POLL_SECONDS", POLL_SECONDS / 2),
             (disk, "_MAX_RETRY_SECONDS", MAX_RETRY_SECONDS),
-            (objects, "_POLL_SECONDS", POLL_SECONDS),
+            (object_uploads, "_POLL_SECONDS", POLL_SECONDS),
             (attachment, "_RETRY_SECONDS", POLL_SECONDS),
             (store, "_RETRY_SECONDS", POLL_SECONDS),
             (restorer, "_RETRY_SECONDS", 0.2),

@@ -10,7 +10,7 @@ import pytest
 from kvferry.clock import SystemClock
 from kvferry.control import EvictPrompt, Lease
 from kvferry.errors import DeadlineExceededError, PeerUnavailableError
-from kvferry.kvstore.daemon.tiers import objects
+from kvferry.kvstore.daemon.tiers import object_uploads, objects
 from kvferry.kvstore.objects import bucket
 from kvferry.proto.codec import api
 from tests.fakes import s3
@@ -24,7 +24,7 @@ KEYS = chain("conversation", 32)
 def server(monkeypatch, tmp_path):
     monkeypatch.setattr(bucket, "_METADATA_SECONDS", 60.0)
     monkeypatch.setattr(objects, "_READ_SECONDS", 60.0)
-    monkeypatch.setattr(objects, "_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(object_uploads, "_POLL_SECONDS", 0.01)
     with s3.serving(monkeypatch, tmp_path) as server:
         yield server
 

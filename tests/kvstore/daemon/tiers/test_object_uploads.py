@@ -8,7 +8,7 @@ import pytest
 from kvferry.bench.objects import command
 from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.tiers import objects
+from kvferry.kvstore.daemon.tiers import object_uploads, objects
 from kvferry.kvstore.objects import bucket, window
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from tests.kvstore.daemon.tiers.test_objects import LAYOUT, W, copying
@@ -27,7 +27,7 @@ def test_upload_concurrency_grows_to_its_memory_limit_and_shrinks_after_slow_or_
 
 
 async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch):
-    monkeypatch.setattr(objects, "_POLL_SECONDS", 3600.0)
+    monkeypatch.setattr(object_uploads, "_POLL_SECONDS", 3600.0)
     monkeypatch.setattr(window, "_TARGET_SECONDS", 3600.0)
     names = []
     is_full = asyncio.Event()

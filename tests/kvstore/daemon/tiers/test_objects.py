@@ -22,6 +22,7 @@ from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.tiers import object_pool
 from kvferry.kvstore.daemon.tiers import objects as tier_module
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
@@ -350,8 +351,8 @@ async def test_object_store_tier_limits_its_concurrent_worker_threads(tmp_path: 
     """However many objects are read: the cores are the engine's."""
     tier = World(tmp_path.as_uri()).tier
     go = threading.Event()
-    work = [asyncio.create_task(tier._in_thread(go.wait)) for _ in range(8)]
+    work = [asyncio.create_task(tier._threads.run(go.wait)) for _ in range(8)]
     await asyncio.sleep(0)  # all of them begin, or wait for their turn
-    assert len(tier._threads._working) == tier_module._THREADS
+    assert len(tier._threads._threads._working) == object_pool._THREADS
     go.set()
     assert await asyncio.gather(*work) == [True] * 8

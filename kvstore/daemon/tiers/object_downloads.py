@@ -1,0 +1,123 @@
+"""Downloads the objects of a prefix in parallel, verifies them, and deletes those that are corrupt or erased."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from typing import NamedTuple
+
+from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.errors import KvferryError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, name_run
+from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer
+from kvferry.kvstore.objects.bucket import Bucket
+from kvferry.kvstore.objects.runs import (
+    RUN_BLOCKS,
+    TRAILER_BYTES,
+    is_intact,
+    read_keys,
+    read_origin,
+)
+from kvferry.transfer.regions import Bytes
+
+log = logging.getLogger(__name__)
+
+
+class _Download(NamedTuple):
+    """A downloaded object whose checksums are verified. ``memory`` starts with the contents of the blocks ``keys``."""
+
+    keys: Sequence[BlockKey]
+    memory: Bytes
+
+
+class Downloader:
+    """Reads objects from the bucket for a restore into a pool's memory. Event loop only."""
+
+    def __init__(self, bucket: Bucket, clock: Clock, threads: CopyThreads) -> None:
+        self._bucket = bucket
+        self._clock = clock
+        self._threads = threads
+
+    async def read(
+        self, pool: ObjectPool, keys: Sequence[BlockKey], names: Sequence[str], first: int, deadline: float, tenant: int
+    ) -> AsyncGenerator[tuple[SlotBuffer, int]]:
+        """Yield (buffer, number of blocks) for ``keys[first:]``, until an object in ``names`` is missing, corrupt or late."""
+        size = pool.store.layout.block_bytes
+        runs = deque(names)
+        reading: deque[asyncio.Task[_Download | None]] = deque()
+
+        async def read_next() -> _Download | None:
+            """Start as many downloads as the limits allow, then wait for the oldest one and return its result."""
+            while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
+                reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline, tenant)))
+                pool.num_reads += 1
+            try:
+                return await reading.popleft()
+            finally:
+                pool.num_reads -= 1
+
+        batch = max(1, BATCH_BYTES // size)
+        num_damaged = pool.damaged
+        try:
+            while first < len(keys) and (runs or reading) and (download := await read_next()) is not None:
+                for places in _match_blocks(download.keys, keys[first : first + RUN_BLOCKS], batch):
+                    yield pool.slots.over(download.memory[places.start * size :]), len(places)
+                    first += len(places)
+                    await asyncio.sleep(0)  # Let other tasks run.
+            # If an object was corrupt, still download the prefix's remaining objects, because each download verifies its object
+            # and deletes it if it is corrupt. The engine will recompute these blocks, but the uploader skips objects that exist,
+            # so it would not replace a corrupt one that was left in the bucket.
+            while (runs or reading) and pool.damaged > num_damaged and self._clock.now() < deadline:
+                await read_next()
+        finally:
+            pool.num_reads -= len(reading)
+            for task in reading:
+                task.cancel()
+            await asyncio.gather(*reading, return_exceptions=True)
+
+    async def _get(self, pool: ObjectPool, name: str, deadline: float, tenant: int) -> _Download | None:
+        """Download and verify one object of blocks for ``tenant``. Return None if it is missing, corrupt, erased or too slow."""
+        block_bytes = pool.store.layout.block_bytes
+        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
+            if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
+                return None
+            trailer = data[-TRAILER_BYTES:].tobytes()
+            keys = read_keys(trailer)
+            if await self._threads.run(lambda: is_intact(data, keys, block_bytes)) and _fits_name(pool, keys, name):
+                origin = read_origin(trailer)
+                if origin.stamp >= pool.find_floor(origin.tenant or tenant):
+                    return _Download(keys, data)
+            else:
+                log.warning("deleting a corrupt object: %s", shown(name=name))
+                # Count the object's blocks as corrupt. If truncation has cut off its list of keys, assume a full object of
+                # RUN_BLOCKS blocks.
+                pool.damaged += len(keys) or RUN_BLOCKS
+            await self._bucket.remove(name)
+        return None
+
+
+def _fits_name(pool: ObjectPool, keys: Sequence[BlockKey], name: str) -> bool:
+    """Return whether the block keys found in a downloaded object match the object's name.
+
+    Objects of a sliding window or recurrent state always pass, because they are named after the prefix that they follow.
+    """
+    return pool.backlog.is_tail(keys[-1]) or name == name_run(pool, keys)
+
+
+def _match_blocks(found: Sequence[BlockKey], wanted: Sequence[BlockKey], max_blocks: int) -> list[range]:
+    """Return where the leading keys of ``wanted`` are in ``found``, as ranges of at most ``max_blocks`` indices."""
+    ranges: list[range] = []
+    for key in wanted:
+        if key not in found:
+            break
+        place = found.index(key)
+        if ranges and ranges[-1].stop == place and len(ranges[-1]) < max_blocks:
+            ranges[-1] = range(ranges[-1].start, place + 1)
+        else:
+            ranges.append(range(place, place + 1))
+    return ranges

@@ -1,0 +1,194 @@
+"""Uploads a pool's cached blocks to the object store, skipping those that it already has and those that are erased."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Sequence
+
+from kvferry.clock import Clock
+from kvferry.errors import KvferryError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.erasing.objects import BucketFloors
+from kvferry.kvstore.daemon.order.gate import hash_tenant
+from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_run
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
+from kvferry.kvstore.objects.runs import (
+    REFRESH_SECONDS,
+    RUN_BLOCKS,
+    UNKNOWN_ORIGIN,
+    Origin,
+    Run,
+    build_trailer,
+    count_blocks,
+    name_tail_run,
+    split_tail,
+)
+from kvferry.kvstore.objects.sweep import fetch_origin
+from kvferry.kvstore.objects.window import MIN_UPLOADS
+from kvferry.kvstore.order.stamps import SECOND
+from kvferry.transfer.regions import Bytes
+from kvferry.types import BlockId
+
+_POLL_SECONDS = 0.1
+
+
+class Uploader:
+    """Works through a pool's queue of blocks to upload. Event loop only.
+
+    Args:
+        is_dead: Returns whether a block in memory has been erased.
+    """
+
+    def __init__(
+        self,
+        node: PoolOwner,
+        arena: Bytes,
+        bucket: Bucket,
+        clock: Clock,
+        threads: CopyThreads,
+        floors: BucketFloors | None,
+        is_dead: Callable[[BlockKey], bool],
+    ) -> None:
+        self._node = node
+        self._arena = arena
+        self._bucket = bucket
+        self._clock = clock
+        self._threads = threads
+        self._floors = floors
+        self._is_dead = is_dead
+
+    async def pause(self) -> None:
+        """Sleep until the upload queue is due to be checked again."""
+        await asyncio.sleep(_POLL_SECONDS)
+
+    async def find_due(self, pool: ObjectPool, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
+        """Return the objects to upload next: new ones, and then those whose existence is due to be checked."""
+        if pool.has_only_values:
+            return []
+        await pool.backlog.catch_up()
+        while True:
+            runs = pool.backlog.list_oldest(max_runs, skip)
+            if not (ends := pool.rechecks.take(max_runs - len(runs), self._clock.now())):
+                return runs
+            pool.backlog.requeue(ends)
+
+    async def upload_backlog(self, pool: ObjectPool) -> None:
+        """Upload queued blocks concurrently until none is left, the bucket fails, or the pool changes its model or layout."""
+        uploads: dict[BlockKey, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while self._node.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
+                # Throttle uploads during a restore, because a request is waiting for its downloads.
+                max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size
+                for run in await self.find_due(pool, max_uploads - len(uploads), skip=uploads):
+                    uploads[run[-1].key] = group.create_task(self._upload(pool, run))
+                if not uploads:
+                    break
+                await asyncio.wait(uploads.values(), timeout=_POLL_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                uploads = {key: task for key, task in uploads.items() if not task.done()}
+        del pool.spare_buffers[MIN_UPLOADS:]
+
+    async def _upload(self, pool: ObjectPool, run: Run) -> None:
+        """Upload one queued sequence of blocks, unless the bucket has a recent copy. After a failure, it stays queued."""
+        objects = _name_objects(pool, run)
+        try:
+            if await self._are_uploaded(pool, objects) or await self._write_all(pool, objects):
+                pool.backlog.remove(run)
+                return
+        except KvferryError:  # The bucket client has logged the failed upload.
+            pool.window.record_failure()
+        await self.pause()  # Do not retry a failed upload at once.
+
+    async def _are_uploaded(self, pool: ObjectPool, objects: dict[str, Run]) -> bool:
+        for name, run in objects.items():
+            if not await self._is_uploaded(pool, run, name):
+                return False
+        return True
+
+    async def _write_all(self, pool: ObjectPool, objects: dict[str, Run]) -> bool:
+        """Upload all of ``objects``, and return whether that worked.
+
+        Objects that already exist are overwritten. Another sidecar may have divided the same sliding window or recurrent state
+        into objects differently, so a mix of its objects and these might not cover all blocks.
+        """
+        for name, run in objects.items():
+            if not await self._write(pool, run, name):
+                return False
+        return True
+
+    async def _is_uploaded(self, pool: ObjectPool, run: Run, name: str) -> bool:
+        """Return whether the bucket has a copy of this object that is neither erased nor about to expire."""
+        found = await self._bucket.inspect(name)
+        if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
+            return False
+        # Check the size too. An object's name depends only on its last block, so another sidecar may have uploaded a shorter
+        # object under the same name, without the first blocks of ``run``.
+        if count_blocks(found.nbytes, pool.store.layout.block_bytes) < len(run):
+            return False
+        if not (floor := pool.find_floor(self._describe_origin(pool, run).tenant)):
+            return True
+        origin = await fetch_origin(self._bucket, found)
+        return origin is not None and origin.stamp >= floor
+
+    async def _write(self, pool: ObjectPool, run: Run, name: str) -> bool:
+        """Copy the blocks of ``run`` out of the pool's memory, and upload them as one object.
+
+        Return False if one was evicted before the copy was complete, or may have been erased.
+        """
+        floors = self._floors
+        if floors is not None and not floors.is_current:
+            return False
+        keys = [stored.key for stored in run]
+        blocks = [block for block in pool.store.find(keys) if block is not None]
+        if len(blocks) < len(run) or any(map(self._is_dead, keys)):
+            return False
+        origin = self._describe_origin(pool, run)
+        with pool.backlog.watching(run) as is_unchanged:
+            buffer, records = await self._threads.run(lambda: _gather(self._arena, run, blocks, pool, origin))
+            await pool.backlog.catch_up()
+        if self._node.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
+            return False
+        started = self._clock.now()
+        with floors.uploading(name, origin) if floors else contextlib.nullcontext():
+            await self._bucket.write(name, (buffer.memory[: len(run) * pool.store.layout.block_bytes].data, records))
+        pool.window.record_success(self._clock.now() - started)
+        pool.spare_buffers.append(buffer)
+        pool.rechecks.record_upload()
+        pool.written += len(run)
+        return True
+
+    def _describe_origin(self, pool: ObjectPool, run: Run) -> Origin:
+        blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
+        if self._floors is None or not blocks:
+            return UNKNOWN_ORIGIN
+        # Each block has either the prefix's namespace or, if it has not been given one yet, "". max() picks the non-empty one.
+        tenant = hash_tenant(max(block.namespace for block in blocks))
+        stamp = self._floors.order.clock.stamp()
+        age = self._clock.now() - min(block.stored_at for block in blocks)
+        # An erase deletes the objects whose timestamp is before its own. Give this object the time at which its oldest block was
+        # stored, but no less than that of the latest erase of its tenant or model. These blocks are known not to be erased, and a
+        # rounding error in their age could otherwise date them before that erase.
+        return Origin(tenant, max(stamp - int(age * SECOND), pool.find_floor(tenant)))
+
+
+def _name_objects(pool: ObjectPool, run: Run) -> dict[str, Run]:
+    """Return the name and blocks of each object to upload for a queued sequence of blocks.
+
+    Only a hybrid model's sliding window or recurrent state can take more than one object.
+    """
+    if pool.backlog.is_tail(run[-1].key) and (boundary := run[0].parent):
+        return {name_tail_run(pool.folder, boundary, index): part for index, part in enumerate(split_tail(run))}
+    return {name_run(pool, [block.key for block in run]): run}
+
+
+def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: ObjectPool, origin: Origin) -> tuple[SlotBuffer, bytes]:
+    """Copy blocks from the pool's memory into a buffer, and return it with their checksum records."""
+    try:
+        # Take a buffer only on the thread, so that uploads that wait for a thread use no memory.
+        buffer = pool.spare_buffers.pop()
+    except IndexError:
+        buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
+    buffer.fill(arena, blocks)
+    return buffer, build_trailer(run, buffer.memory[: len(run) * pool.store.layout.block_bytes], origin)
