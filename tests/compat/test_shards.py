@@ -257,7 +257,7 @@ async def test_search_for_absent_kv_shards_of_earlier_releases_hashes_and_looks_
         assert len(lookups) == 2  # The other is for the pool's own format.
 
 
-async def test_hung_disk_delays_only_the_first_request(tmp_path, monkeypatch):
+async def test_hung_disk_read_of_old_kv_shards_delays_only_the_first_lookup(tmp_path, monkeypatch):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(keys=engine.keys[:1]) == 1

@@ -80,7 +80,7 @@ def test_shared_store_pools_of_earlier_releases_are_readable(open_store, case, t
 
 
 @pytest.mark.parametrize(("name", "counts"), [("mla-tp2", [12, 3]), ("gqa-tp4", [12, 3, 12, 3]), ("hybrid", [12, 9])])
-def test_recorded_pools_are_striped_over_several_disk_directories(release, name, counts):
+def test_store_fixtures_of_earlier_releases_have_the_expected_records_in_each_disk_directory(release, name, counts):
     indexes = sorted((snapshots.RELEASED / release / "stores" / name).glob("disk/*/index"))
     assert [len(list(read_records(path.read_bytes()[DESCRIPTION_BYTES:]))) for path in indexes] == counts
 

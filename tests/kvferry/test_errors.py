@@ -36,5 +36,5 @@ def test_unknown_stage_and_reason_of_a_later_version_get_fallback_values() -> No
     assert read_reason("teleport") is Reason.PROTOCOL
 
 
-def test_a_cause_that_ends_a_sentence_gets_no_second_period() -> None:
+def test_error_message_does_not_double_the_period_after_its_cause() -> None:
     assert str(errors.ConfigError("failed", why="See the log.", hint="Retry.")) == "failed: See the log. Retry."

@@ -170,7 +170,7 @@ def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_defi
     ],
     ids=lambda value: getattr(value, "method", None),
 )
-def test_names_that_are_too_long_for_a_status_are_refused(method: rpc.Rpc[Any, Any], places: list[str]) -> None:
+def test_rpc_request_with_a_name_over_256_characters_is_refused(method: rpc.Rpc[Any, Any], places: list[str]) -> None:
     example = next(kind.example for kind in kinds() if kind.name == f"{method.method}.request")
     for place in places:
         message = method.request.message.FromString(example)

@@ -67,7 +67,7 @@ def test_at_most_three_stages_overlap_and_their_output_does_not_interleave(tmp_p
         assert f"=== {stage} ===\n{stage} began\n{stage} ended\n" in output
 
 
-def test_engines_are_installed_during_the_tests_and_before_their_stages(tmp_path, pytestconfig):
+def test_ci_installs_engines_in_parallel_with_the_tests_and_before_the_stages_that_need_them(tmp_path, pytestconfig):
     script = """case $1 in
         setup-vllm) timeout 60 sh -c 'until [ -e tested ]; do sleep 0.1; done' && touch installed;;
         test-ci) touch tested;;

@@ -21,7 +21,9 @@ from kvferry.types import Eviction
     blocks=st.integers(6, 20),
     eviction=st.sampled_from(Eviction),
 )
-def test_hits_are_bounded_by_belady_and_complete_in_a_large_pool(prompts: list[str], blocks: int, eviction: Eviction) -> None:
+def test_no_eviction_policy_beats_belady_and_every_reuse_hits_if_the_pool_fits_the_trace(
+    prompts: list[str], blocks: int, eviction: Eviction
+) -> None:
     trace = [TraceRequest(0, tuple(BlockKey(text[:end].encode()) for end in range(1, len(text) + 1))) for text in prompts]
     assert pool_hits(trace, blocks, policy_of(eviction, blocks, 1)) <= clairvoyant_hits(trace, blocks)
     different = len({key for asked in trace for key in asked.keys})

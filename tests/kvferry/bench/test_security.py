@@ -18,7 +18,7 @@ def test_mtls_overhead_is_the_median_difference_between_paired_plaintext_and_sec
 
 
 @pytest.mark.slow
-def test_command_hands_off_over_secured_shared_memory(capsys):
+def test_security_benchmark_times_shared_memory_handoffs_under_mtls(capsys):
     assert cli.main(["bench", "security", "--path=shm", "--tokens=32", "--requests=1", "--rounds=1", "--json"]) == 0
     first, second, _ = json.loads(capsys.readouterr().out)["rows"]
     assert 0 < first["secured"] < second["secured"]

@@ -41,7 +41,7 @@ def test_missing_vllm_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(("last", "says"), [(503, "HTTP status 503"), (None, "no response")])
-async def test_warm_up_retries_and_names_the_failed_setup(
+async def test_warm_up_retries_a_failed_request_and_its_error_names_the_deployment_that_keeps_failing(
     last: int | None, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection that went stale during the pause may fail a request."""
@@ -95,7 +95,7 @@ def test_kvferry_over_nixl_gets_the_ucx_settings_of_tuned_nixl_and_is_compared_w
     assert compare_setups(rounds)[0].ttft_ratio.median == 0.75
 
 
-def test_output_labels_split_prefill_and_threads(capsys, monkeypatch):
+def test_benchmark_report_states_omp_num_threads_and_which_deployment_uses_split_prefill(capsys, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     rounds = {setup: [Round(2, 2, 1, 1, 1, 1, 1)] for setup in VllmSetup}
     command._print_results(BenchVllmConfig(), rounds)
@@ -108,7 +108,7 @@ def test_output_labels_split_prefill_and_threads(capsys, monkeypatch):
     assert result["threads"]["OMP_NUM_THREADS"] == "3"
 
 
-def test_confidence_interval_needs_six_prompts():
+def test_median_has_no_confidence_interval_with_fewer_than_six_samples():
     assert estimate_median(range(5)) == Estimate(2, None)
     assert estimate_median(range(6)).interval == (0, 5)
     assert estimate_median(reversed(range(10))).interval == (1, 8)

@@ -118,6 +118,6 @@ def test_error_for_an_invalid_trace_file_names_the_file_and_the_cause(name, repl
     assert cause in error
 
 
-def test_oversized_pool_is_not_allocated(replay):
+def test_trace_replay_simulates_a_trillion_block_pool_without_allocating_it(replay):
     rows = replay(DATA, blocks=10**12)["rows"]
     assert {(row["blocks"], row["hit_ratio"]) for row in rows if row["policy"] != "ttl"} == {(10**12, 0.5)}

@@ -199,7 +199,7 @@ def test_sidecar_cpu_time_is_not_attributed_to_its_engine():
         assert read_cpu_by_part(parts)["decode sidecar"] >= 0.05
 
 
-def test_simultaneous_streams_are_compared_only_while_both_run():
+def test_token_latencies_of_two_streams_are_compared_only_while_both_are_generating():
     ours = [*range(0, 500, 5), *range(500, 2700, 11)]
     peer = [*range(500, 2700, 10), *range(2700, 3100, 5)]
     assert compare_simultaneous(ours, peer) == pytest.approx(1.1)
@@ -207,7 +207,7 @@ def test_simultaneous_streams_are_compared_only_while_both_run():
     assert compare_simultaneous([], peer) is None
 
 
-def test_reserved_cpu_core_runs_only_its_owners_until_it_is_released():
+def test_reserving_a_cpu_core_keeps_other_processes_off_it_and_restores_affinities_afterwards():
     cores = os.sched_getaffinity(0)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         with reserve_core([owner.pid], [other.pid]):

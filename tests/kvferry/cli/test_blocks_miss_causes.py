@@ -34,7 +34,7 @@ def test_miss_diagnosis_tries_key_variants_that_differ_in_only_the_namespace_the
     assert "r2" in found[1].detail
 
 
-def test_never_stored_miss_becomes_a_layout_miss_only_for_tokens_found_under_another_block_size() -> None:
+def test_miss_is_attributed_to_layout_only_for_the_tokens_stored_under_another_block_size() -> None:
     parts = (
         LookupPart(0, 2),
         LookupPart(2, 1, MissReason.EVICTED, "", 3.0),

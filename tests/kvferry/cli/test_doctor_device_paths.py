@@ -159,7 +159,7 @@ def test_host_without_a_gpu_fails_both_doctors(create, meet):
     assert other["device paths"].why == "the peer reports: torch is missing or finds no GPU"
 
 
-def test_certificate_without_the_sidecar_role_is_named(create, meet, tmp_path, monkeypatch):
+def test_device_path_check_reports_that_the_certificate_lacks_the_sidecar_role(create, meet, tmp_path, monkeypatch):
     assert main(["certs", str(tmp_path / "certs")]) == 0
     monkeypatch.setattr("kvferry.security.credentials._credentials", security.Credentials(tmp_path / "certs/admin", None))
     for rows in meet(create(1), create(1, PEER)):

@@ -51,7 +51,7 @@ def test_verify_chooses_a_prompt_that_extends_well_into_a_second_prefill_chunk(i
     assert max(choose_lengths([engine] * 2, is_sampled=is_sampled)) > 128 + 16
 
 
-def test_summary_says_what_was_not_checked():
+def test_verify_summary_says_if_nothing_or_only_speed_was_checked():
     off = Row("feature", "d", "off", "")
     assert summarize([off]).startswith("Not passed: nothing was checked")
     assert summarize([off, Row("speed", "p → d", "right", "")]) == "Passed: 1 right, 1 off. Only speed was checked, not the KV."
@@ -288,7 +288,7 @@ def test_verify_refuses_a_directory_as_its_report_file_before_it_sends_any_promp
     assert not router.lengths
 
 
-def test_stalled_instance_gets_no_more_prompts(router, tmp_path):
+def test_verify_sends_no_more_prompts_to_an_instance_that_stopped_responding(router, tmp_path):
     router.stalled = "d1"
     status, rows = router.verify(tmp_path)
     assert (status, router.num_timeouts) == (1, 2)

@@ -50,7 +50,7 @@ def test_spans_are_flushed_at_exit_without_error_messages(receiver):
     assert b"confidential" not in b"".join(receiver.payloads)
 
 
-def test_identically_seeded_engines_draw_different_ids(receiver):
+def test_processes_with_the_same_random_seed_get_different_trace_and_span_ids(receiver):
     for _ in range(2):
         run(receiver.environment, "import random; random.seed(0)")
     assert len({span.id for span in receiver.spans}) == len({span.trace_id for span in receiver.spans}) == 2

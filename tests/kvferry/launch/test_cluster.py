@@ -45,7 +45,9 @@ def test_only_the_end_of_a_long_log_is_read(tmp_path: Path) -> None:
     assert cluster_module._read_last_error(log, log.stat().st_size) == ""
 
 
-def test_only_the_files_of_a_killed_process_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_cluster_removes_the_run_directory_of_a_killed_cluster_but_not_of_a_live_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     program = f"""
 import signal, tempfile

@@ -44,7 +44,7 @@ def test_sidecar_with_a_valid_certificate_is_accepted(target, path):
         assert greet(writer, target.address).identity.address == target.address
 
 
-async def test_shared_port_routes_a_secured_connection_to_its_pool(target):
+async def test_data_port_shared_by_several_kv_pools_routes_a_tls_connection_to_the_requested_pool(target):
     nodes = [
         SimpleNamespace(address=address("primary"), generation_or_none=None),
         SimpleNamespace(address=target.address, generation_or_none=target),
@@ -118,7 +118,7 @@ def test_tls_session_with_a_node_other_than_the_intended_one_is_refused_and_serv
 
 
 @pytest.mark.parametrize(("name", "reason"), [("admin", "requires the role sidecar"), ("other CA", "failed authentication")])
-def test_client_rejects_an_invalid_server(pki, tmp_path, name, reason):
+def test_client_rejects_a_server_certificate_with_the_wrong_role_or_ca(pki, tmp_path, name, reason):
     served = Credentials(pki / name if name == "admin" else Pki(tmp_path / "other") / "sidecar").get()
     near, far = socket.socketpair()
     with far, ThreadPoolExecutor() as pool, near:

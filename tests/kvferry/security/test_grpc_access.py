@@ -81,7 +81,7 @@ async def test_handler_runs_only_for_allowed_roles(pki, method, allowed):
     assert served == {f"test-{role}" for role in allowed}
 
 
-async def test_streaming_call_is_denied_with_the_standard_status(pki):
+async def test_streaming_rpc_from_the_wrong_role_gets_permission_denied(pki):
     async with serving(pki / "sidecar", (STREAM, None)) as target, rpc.connect(target) as channel:
         with pytest.raises(PermissionDeniedError, match="CopyPrompt requires the role admin or router") as denied:
             await anext(rpc.stream(channel, STREAM, "", SECONDS, "peer"))

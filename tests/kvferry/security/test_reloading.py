@@ -61,7 +61,7 @@ async def test_invalid_api_key_file_is_not_parsed_again_until_it_changes_and_the
 
 
 @pytest.mark.parametrize("module", [tls, credentials], ids=["https", "mtls"])
-def test_an_invalid_certificate_is_parsed_once(pki, monkeypatch, module):
+def test_invalid_certificate_is_not_parsed_again_while_its_files_are_unchanged(pki, monkeypatch, module):
     metrics = Metrics()
     directory = pki / "router"
     if module is tls:

@@ -59,7 +59,7 @@ def test_simulator_reads_a_custom_model_and_gpu_from_a_config_file(sim, tmp_path
     assert (engine["step_seconds"], engine["token_seconds"], engine["kv_tokens"]) == pytest.approx((0.01, 2e-5, 800_000))
 
 
-def test_comparison_is_reproducible_and_labels_reimplementations(sim):
+def test_policy_comparison_is_reproducible_and_marks_policies_reimplemented_from_other_projects(sim):
     flags = "compare --requests=25 --rounds=1 --prefill=3 --decode=3 --scenarios=racks"
     rows = sim(flags)["rows"]
     assert rows == sim(flags)["rows"]

@@ -87,7 +87,7 @@ def serve_stepwise(engine, requests):
 
 
 @pytest.mark.parametrize(("seconds", "kv_tokens"), [(60, 10_000), (10, 10_000), (30, 600)])
-def test_engine_matches_a_token_by_token_reference(seconds, kv_tokens):
+def test_simulated_engine_has_the_same_timings_as_a_token_by_token_simulation(seconds, kv_tokens):
     rng = Random(0)
     engine = replace(ENGINE, attention_seconds=1e-6, context_seconds=2e-5, kv_tokens=kv_tokens)
     arrivals = sorted(rng.uniform(0, seconds) for _ in range(60))

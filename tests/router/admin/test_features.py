@@ -68,7 +68,7 @@ async def test_disabled_features_are_listed_with_their_reason_and_only_unexpecte
             assert any(server.url in warning for warning in ready["warnings"]) == bool(faults), case
 
 
-async def test_restart_with_other_settings_is_noticed_before_the_next_poll(monkeypatch):
+async def test_disabled_features_are_refreshed_at_once_when_an_engine_restarts_with_other_settings(monkeypatch):
     monkeypatch.setattr(features, "_POLL_SECONDS", 3600)
     monkeypatch.setattr(features, "_FAULT_POLL_SECONDS", 3600)
     async with vllm_cluster(prefill=[{}], decode=[RUST]) as router:
@@ -107,7 +107,7 @@ async def test_engine_without_an_audit_key_causes_a_warning_if_the_router_sample
         assert await read_gauge(router, router.decode[0], "false") == {"audits"}
 
 
-async def test_request_leaves_an_engine_that_hangs_while_it_shuts_down():
+async def test_request_is_retried_elsewhere_if_its_engine_hangs_during_shutdown():
     stuck = {"hold": asyncio.Event(), "announced": "samples"}
     async with vllm_cluster(prefill=[{}], decode=[stuck, {"announced": "samples"}], stall_timeout=3.0) as router:
         await router.until(lambda body: body["whole"])

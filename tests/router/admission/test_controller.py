@@ -9,12 +9,14 @@ from tests.router.admission.pools import NOW, TPOT, Pools
 
 
 @pytest.mark.parametrize(("max_backlog", "objective", "seconds"), [(2, 0, 2), (2, 3, 1.5), (2, 10, 2), (0, 3, math.inf)])
-def test_backlog_is_at_most_half_the_ttft_objective_unless_turned_off(max_backlog, objective, seconds):
+def test_prefill_backlog_limit_is_at_most_half_the_ttft_objective_unless_disabled(max_backlog, objective, seconds):
     assert Limits(max_backlog=max_backlog, ttft_objective=objective).backlog_seconds == seconds
 
 
 @pytest.mark.parametrize(("num_tokens", "prefill_seconds", "objective"), [(10, 1, 2), (3000, 1, 6), (10, 2, 4), (10, 5, 7)])
-def test_ttft_objective_grows_with_the_prompt_and_with_a_prefill_that_would_exceed_it(num_tokens, prefill_seconds, objective):
+def test_ttft_objective_is_relaxed_for_long_prompts_and_for_prefills_that_alone_would_exceed_it(
+    num_tokens, prefill_seconds, objective
+):
     assert Limits(ttft_objective=2, ttft_objective_tokens=1000).scale_ttft(num_tokens, prefill_seconds) == objective
 
 
@@ -26,7 +28,7 @@ def test_default_request_limit_grows_with_the_decode_pool(num_instances, factor)
 
 
 @pytest.mark.parametrize(("seconds", "load", "is_admitted"), [(1.9, 9, True), (2, 2, False), (60, 1, True)])
-def test_request_waits_only_behind_a_full_backlog_of_several_requests(seconds, load, is_admitted):
+def test_request_is_queued_only_if_the_prefill_backlog_is_at_its_limit_and_has_several_requests(seconds, load, is_admitted):
     pools = Pools()
     pools.occupy_prefills(seconds, load)
     assert pools.admits() == is_admitted
@@ -74,7 +76,7 @@ def test_free_slot_goes_to_the_oldest_request_that_still_waits():
     assert [pools.controller.admit_next(NOW + 3) for _ in range(2)] == [oldest, None]
 
 
-def test_tenants_pay_for_their_admitted_tokens_and_a_minimum_per_request():
+def test_fair_queueing_charges_tenants_for_admitted_tokens_with_a_minimum_per_request():
     pools = Pools()
     pools.occupy_prefills(5)
     for _ in range(4):
@@ -94,7 +96,7 @@ def test_full_queue_rejects_the_newest_request_of_the_tenant_furthest_over_its_s
     assert rejection.entry not in pools.controller.waiting
 
 
-def test_wait_for_a_slot_follows_the_smoothed_duration_of_requests():
+def test_predicted_queue_wait_scales_with_the_moving_average_of_request_durations():
     pools = Pools(max_requests=2)
     for seconds in (10, 20):
         pools.controller.release(pools.submit(), NOW + seconds)
@@ -105,7 +107,7 @@ def test_wait_for_a_slot_follows_the_smoothed_duration_of_requests():
 
 
 @pytest.mark.parametrize(("size", "num_upcoming"), [(1, 4), (2, 8), (17, 64)])
-def test_four_requests_per_prefill_instance_are_upcoming_up_to_a_limit(size, num_upcoming):
+def test_queue_lookahead_lists_four_requests_per_prefill_instance_up_to_a_limit(size, num_upcoming):
     pools = Pools(size)
     pools.occupy_prefills(5)
     entries = [pools.submit() for _ in range(num_upcoming + 1)]
@@ -135,7 +137,9 @@ def test_ttft_objective_rejects_nothing_on_idle_instances_or_before_a_prefill_wa
     ("objective", "load", "num_samples", "is_admitted"),
     [(TPOT / 2, 1, 1, False), (TPOT, 1, 1, True), (TPOT / 2, 0, 1, True), (TPOT / 2, 1, 0, True)],
 )
-def test_tpot_objective_delays_requests_only_for_a_busy_instance_that_was_timed(objective, load, num_samples, is_admitted):
+def test_tpot_objective_queues_requests_only_if_the_decode_instance_is_busy_and_its_step_time_is_known(
+    objective, load, num_samples, is_admitted
+):
     pools = Pools(tpot_objective=objective)
     pools.decodes[0].load = load
     pools.profile.step.num_samples = num_samples
@@ -170,7 +174,7 @@ def test_smaller_requests_wait_once_a_large_one_has_lacked_blocks_for_two_second
     assert controller.admit_next(NOW + 2)
 
 
-def test_request_waits_for_a_slot_only_as_long_as_its_ttft_objective_leaves():
+def test_queue_deadline_is_the_ttft_objective_minus_the_predicted_prefill_time():
     pools = Pools(max_requests=1, max_queue=1, ttft_objective=3)
     pools.submit()
     assert pools.submit(1000).deadline == NOW + 2

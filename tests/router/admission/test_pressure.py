@@ -42,7 +42,7 @@ def test_decode_pressure_is_the_used_share_of_the_scarcest_resource(size, limits
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(2, (1.75, 1.5)), (1, (0.5, 2.25))], ids=["prefill", "decode"])
-def test_queued_requests_of_all_routers_count_against_the_pool_that_delays_them(seconds, expected):
+def test_queued_requests_of_all_routers_raise_the_pressure_of_the_pool_that_they_wait_for(seconds, expected):
     pools = Pools()
     pools.occupy_prefills(5)
     pools.submit(1000)
@@ -60,7 +60,7 @@ def test_pools_without_ready_instances_have_full_pressure():
     assert measure(pools) == Pressure(1, 1, 0, 0)
 
 
-def test_starting_router_reports_only_the_models_whose_instances_it_has_probed():
+def test_starting_router_reports_pressure_only_for_models_whose_instances_it_has_probed():
     pools = Pools()
     instances = [record.instance for record in pools.registry.records.values()]
     pools.registry = Registry()
@@ -72,7 +72,7 @@ def test_starting_router_reports_only_the_models_whose_instances_it_has_probed()
 
 
 @pytest.mark.parametrize(("used_tokens", "num_tokens"), [(None, 2000 + 3 * 1024), (8000, 8000 - 2 * 256), (100, 2000)])
-def test_requests_that_bypass_the_routers_count_by_the_engines_tokens_or_an_estimate(used_tokens, num_tokens):
+def test_decode_pressure_includes_requests_sent_directly_to_the_engine(used_tokens, num_tokens):
     pools = Pools(1)
     occupy_decodes(pools, 2, 2000)
     pools.decodes[0].backlog.num_foreign = 3
@@ -81,7 +81,7 @@ def test_requests_that_bypass_the_routers_count_by_the_engines_tokens_or_an_esti
 
 
 @pytest.mark.parametrize(("max_requests", "expected"), [(None, 32 / 256), (16, 8 / 16)])
-def test_other_routers_requests_count_once_and_not_against_this_routers_limit(max_requests, expected):
+def test_peer_router_requests_count_once_in_decode_pressure_and_not_against_the_local_request_limit(max_requests, expected):
     """The engine has 32 requests: 8 of this router, 10 of another, of which 4 are mirrored here, and 14 from elsewhere."""
     pools = Pools(1, max_requests=max_requests)
     occupy_decodes(pools, 12)
@@ -93,7 +93,7 @@ def test_other_routers_requests_count_once_and_not_against_this_routers_limit(ma
     assert measure(pools, Work({record.instance.name: Load(10, 0, 10)})).decode == expected
 
 
-def test_reported_prefills_replace_their_share_of_the_estimate_for_foreign_ones():
+def test_prefill_pressure_uses_the_times_that_peer_routers_report_instead_of_estimating_them():
     pools = Pools(1, max_backlog=1)
     [record] = pools.prefills
     record.backlog.num_foreign = 4
@@ -102,7 +102,7 @@ def test_reported_prefills_replace_their_share_of_the_estimate_for_foreign_ones(
     assert measure(pools, Work({record.instance.name: Load(1, 0.5)})).prefill == 6.5
 
 
-def test_router_reports_only_its_own_share_of_the_work():
+def test_load_report_of_a_router_excludes_the_requests_of_peer_routers():
     pools = Pools(max_requests=1, max_queue=1)
     pools.submit()
     pools.submit(3000)
@@ -117,14 +117,14 @@ def test_router_reports_only_its_own_share_of_the_work():
     assert work == Work({shared.instance.name: Load(3, 1.5, 3, 3500)}, {"m": Load(1, 3.0)})
 
 
-def test_work_of_several_routers_adds_up():
+def test_load_reports_of_several_routers_are_summed_per_instance_and_per_model():
     total = Work()
     for _ in range(2):
         total.add(Work({"instance": Load(1, 2, 3, 4)}, {"m": Load(5, 6)}))
     assert total == Work({"instance": Load(2, 4, 6, 8)}, {"m": Load(10, 12)})
 
 
-def test_mirrored_prefill_counts_only_through_its_own_routers_report():
+def test_prefill_of_a_peer_router_is_not_counted_twice_in_prefill_pressure():
     pools = Pools(1, max_backlog=1)
     [record] = pools.prefills
     record.backlog.add_prefill(3, 1, NOW)

@@ -31,7 +31,7 @@ def encode(value, **options):
     return json.dumps(value, **options).encode("utf-8", "surrogatepass")
 
 
-def test_scanner_accepts_and_preserves_exactly_what_python_parses():
+def test_native_json_scanner_accepts_the_same_input_as_json_loads_and_preserves_its_values():
     rng = random.Random(0)
     num_valid = 0
     seeds = [
@@ -159,7 +159,7 @@ async def test_large_sse_fields_are_replaced_by_placeholders_and_restored_on_sen
     assert not folds._parts
 
 
-async def test_responses_with_placeholders_for_large_fields_merge_like_complete_responses():
+async def test_merging_responses_gives_the_same_json_if_large_fields_are_temporarily_replaced_by_placeholders():
     def build(seed):
         logprobs = {"tokens": [f"{seed}-{index}" for index in range(20_000)]}
         choice = {"index": 0, "text": LONG + seed, "logprobs": logprobs, "finish_reason": "abort"}

@@ -103,7 +103,7 @@ async def test_timeout_after_a_keep_alive_comment_is_sent_as_an_error_event():
 @pytest.mark.parametrize(
     "ending", [[], [None], [frame(b'id: 1\r\ndata:{"error":{"message":"a","code":503}}\r\n\r\n')]], ids=["ends", "drops", "fails"]
 )
-async def test_a_stream_without_tokens_is_retried(kind, ending):
+async def test_stream_that_ends_before_its_first_token_is_retried(kind, ending):
     async with serve_streams(kind) as (cluster, engine):
         engine.scripts = [lambda _: [frame(KEEP_ALIVE), frame(KEEP_ALIVE), *ending]]
         events = stream_events(await cluster.http.post(PATH, json=STREAM | {"tools": TOOLS}))
@@ -162,7 +162,7 @@ async def test_an_engines_own_error_event_is_the_end_of_its_stream():
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
 @pytest.mark.parametrize("size", [0, 1, -1])
-async def test_a_body_that_a_proxy_has_cut_is_requested_again(kind, size):
+async def test_request_is_retried_if_a_proxy_truncates_the_engines_response_body(kind, size):
     async with serve_streams(kind) as (cluster, engine), open_sdks(cluster.url) as (gpt, _):
         engine.scripts = [lambda text: [frame(text[:size])] if size else []]
         response = await gpt.chat.completions.create(**CHAT)

@@ -131,7 +131,7 @@ async def test_audit_recomputes_within_the_requests_tenant_and_leaves_no_state_o
         assert not fleet.prefill.sketches | fleet.decode.sketches
 
 
-async def test_unconfirmed_wrong_kv_is_not_logged_as_a_failure_to_audit(start, caplog):
+async def test_kv_mismatch_that_a_second_instance_cannot_confirm_is_logged_as_unconfirmed(start, caplog):
     caplog.set_level("INFO", "kvferry.router.audit")
     async with start(1.0, wrong="hand-off") as fleet:
         fleet.prefill.audit_key = "another key"

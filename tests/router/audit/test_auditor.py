@@ -76,7 +76,9 @@ async def test_recomputation_on_a_peer_exposes_an_sglang_prefill_instance_that_c
         (None, "decode", "prefill and decode compute different KV"),
     ],
 )
-async def test_exact_handoff_is_not_blamed_if_its_instances_compute_different_kv(monkeypatch, third, blamed, ending):
+async def test_audit_blames_computation_and_not_the_handoff_if_kv_was_copied_exactly_but_recomputes_differently(
+    monkeypatch, third, blamed, ending
+):
     monkeypatch.setattr("kvferry.router.audit.auditor.compare_copy", lambda *_: CopyVerdict(Outcome.RIGHT, num_tokens=32))
     prefill = Served(FakeTarget("prefill", sketch(OTHER_KV)), sketch(OTHER_KV))
     decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))

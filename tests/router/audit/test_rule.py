@@ -89,7 +89,7 @@ def test_token_that_takes_another_expert_in_the_first_layer_is_no_fault(details,
 
 
 @pytest.mark.parametrize(("layer", "outcome"), [(9, Outcome.RIGHT), (10, Outcome.RIGHT), (15, Outcome.WRONG)])
-def test_far_off_page_is_no_fault_near_a_layer_whose_recomputations_differ_far_beyond_rounding(layer, outcome):
+def test_audit_tolerates_an_outlier_kv_page_near_a_numerically_unstable_layer(layer, outcome):
     """A healthy page of Pythia-160M in bfloat16 was off by 76% in layer 9, while recomputations differed by 32% in layer 10."""
     second = KV.copy()
     second[10, 2, 5, 0] += 0.32
@@ -129,7 +129,7 @@ def test_audit_verdict_is_inconclusive_if_an_engines_recomputations_disagree():
     assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
 
 
-def test_fault_shared_by_one_reference_instance_is_not_mistaken_for_noise():
+def test_audit_detects_wrong_kv_even_if_a_second_instance_recomputes_the_same_wrong_values():
     served, other = (compute(KV, seed) for seed in (0, 3))
     served[:, 2:] = draw_kv(8, KV.shape[:3])[:, 2:]
     other[:, 1:] = draw_kv(9, KV.shape[:3])[:, 1:]

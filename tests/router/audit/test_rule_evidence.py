@@ -27,14 +27,14 @@ def compare(served, references=(EXACT, EXACT), witnesses=(), num_reused=64):
     ("reference", "is_settled", "reason"),
     [(EXACT, True, ""), (OTHER_TENSOR, True, "no page in common"), (split(FOREIGN), False, "not confirmed")],
 )
-def test_only_a_difference_needs_a_second_recomputation(reference, is_settled, reason):
+def test_audit_needs_a_second_recomputation_only_if_the_first_differs_from_the_served_kv(reference, is_settled, reason):
     comparison = compare(EXACT, [reference])
     assert (comparison.is_settled, comparison.is_witness_wrong) == (is_settled, False)
     assert reason in comparison.verdict.reason
 
 
 @pytest.mark.parametrize("norm", [0, 1])
-def test_page_is_reported_as_zero_only_if_its_norm_is(norm):
+def test_wrong_kv_page_is_reported_as_zeroed_only_if_its_norm_is_zero(norm):
     served = KV.copy()
     served[5, 1, 2] = 0
     served[5, 1, 2, -1] = norm
@@ -42,7 +42,7 @@ def test_page_is_reported_as_zero_only_if_its_norm_is(norm):
 
 
 @pytest.mark.parametrize(("num_reused", "block"), [(0, 3), (31, 3), (32, 1), (64, 1)])
-def test_cause_is_the_first_reused_block_or_else_the_first_layer(num_reused, block):
+def test_verdict_points_to_the_first_wrong_block_of_cached_kv_or_else_to_the_first_wrong_layer(num_reused, block):
     served = KV.copy()
     served[9, 1, 0] = 0
     served[4, 3, 0] = 0
@@ -52,7 +52,7 @@ def test_cause_is_the_first_reused_block_or_else_the_first_layer(num_reused, blo
 @pytest.mark.parametrize(
     ("num_reused", "witnesses", "outcome"), [(1, [], Outcome.RIGHT), (0, [], Outcome.WRONG), (1, [EXACT], Outcome.WRONG)]
 )
-def test_noise_is_widened_only_for_reused_kv_without_a_witness(num_reused, witnesses, outcome):
+def test_noise_tolerance_is_raised_only_for_cached_kv_that_no_second_instance_recomputed(num_reused, witnesses, outcome):
     served = KV.copy()
     served[1:] = shift(KV[1:], 0.14, 1)
     comparison = compare(split(served), [EXACT], witnesses, num_reused)
@@ -61,7 +61,7 @@ def test_noise_is_widened_only_for_reused_kv_without_a_witness(num_reused, witne
     assert comparison.verdict.outcome is outcome
 
 
-def test_verdict_has_the_error_and_the_sensitivity_of_the_noisiest_tensor():
+def test_verdict_reports_the_max_error_and_smallest_detectable_fault_of_the_noisiest_tensor():
     served, *references = (split(compute(KV, seed, 2)) for seed in range(3))
     alone = compare(served, references).verdict
     both = compare(served + OTHER_TENSOR, [each + OTHER_TENSOR for each in references]).verdict
@@ -69,14 +69,14 @@ def test_verdict_has_the_error_and_the_sensitivity_of_the_noisiest_tensor():
         assert getattr(both, name) == getattr(alone, name), name
 
 
-def test_one_erratic_tensor_leaves_the_prompt_untested_and_does_not_blame_the_witness():
+def test_one_very_noisy_tensor_makes_the_audit_inconclusive_and_blames_no_instance():
     served, witness, *references = (split(compute(KV, seed, 6)) + OTHER_TENSOR for seed in range(4))
     comparison = compare(served, references, [witness])
     assert "too much noise" in comparison.verdict.reason
     assert not comparison.is_witness_wrong
 
 
-def test_witness_is_wrong_if_one_of_its_tensors_differs():
+def test_cross_checking_instance_is_judged_wrong_if_one_of_its_kv_tensors_differs_from_the_reference():
     exact = EXACT + OTHER_TENSOR
     assert compare(exact, [exact] * 2, [split(FOREIGN) + OTHER_TENSOR]).is_witness_wrong
 
@@ -89,21 +89,21 @@ def test_witness_is_wrong_if_one_of_its_tensors_differs():
         pytest.param(np.s_[5, :, 0], True, id="one head of every block"),
     ],
 )
-def test_witness_may_have_a_few_stray_pages(pages, is_wrong):
+def test_cross_checking_instance_is_not_judged_wrong_for_a_few_outlier_kv_pages(pages, is_wrong):
     witness = KV.copy()
     witness[..., 0][pages] += 0.35
     assert compare(EXACT, witnesses=[split(witness)]).is_witness_wrong == is_wrong
 
 
-def test_scale_is_judged_against_the_nearest_recomputation():
+def test_served_kv_passes_if_its_magnitude_matches_one_of_the_recomputations():
     assert compare(EXACT, [split(KV * 1.08), EXACT]).verdict.outcome is Outcome.RIGHT
 
 
-def test_witness_is_wrong_if_one_of_its_recomputations_differs_in_scale():
+def test_cross_checking_instance_is_judged_wrong_if_one_of_its_kv_recomputations_differs_in_magnitude():
     assert compare(EXACT, witnesses=[EXACT, split(KV * 1.08)]).is_witness_wrong
 
 
-def test_noise_between_the_witness_own_recomputations_is_not_held_against_it():
+def test_cross_checking_instance_is_not_judged_wrong_for_its_own_run_to_run_noise():
     witnesses = [KV.copy(), KV.copy()]
     for seed, witness in enumerate(witnesses):
         witness[4:] = shift(KV[4:], 0.9, seed)

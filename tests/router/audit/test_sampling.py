@@ -85,13 +85,13 @@ async def rig(monkeypatch):
     await asyncio.wait([task])
 
 
-def test_rate_of_one_has_no_budget():
+def test_audit_token_budget_is_unlimited_at_a_sampling_rate_of_one():
     budget = Budget(1.0)
     budget.spend(10**9)
     assert budget.is_available
 
 
-def test_long_time_without_audits_saves_only_a_bounded_budget():
+def test_unused_audit_token_budget_accumulates_only_up_to_a_cap():
     budget = Budget(RATE)
     budget.earn(10**9)
     budget.spend(100_000)
@@ -100,7 +100,7 @@ def test_long_time_without_audits_saves_only_a_bounded_budget():
     assert not budget.is_available
 
 
-async def test_only_generation_requests_are_sampled_at_the_rate(rig):
+async def test_audit_samples_generation_requests_at_the_configured_rate_and_skips_tokenize_requests(rig):
     assert not rig.start(path="/tokenize").call.audit
     rig.draw = RATE - 0.01
     assert rig.start().call.audit
@@ -133,7 +133,7 @@ async def test_at_most_eight_requests_await_their_audit_however_audits_end(rig, 
     ],
     ids=str,
 )
-async def test_sampling_pauses_until_computed_tokens_have_repaid_an_audit(rig, fields, num_computed):
+async def test_sampling_pauses_after_an_audit_until_served_traffic_refills_the_token_budget(rig, fields, num_computed):
     await rig.finish(rig.start())
     await rig.finish(rig.start(**fields))
     await rig.finish(rig.start(prompt_tokens=999 - num_computed))
@@ -143,7 +143,7 @@ async def test_sampling_pauses_until_computed_tokens_have_repaid_an_audit(rig, f
     assert rig.counts == {"right": 1, "audit_tokens": AUDIT_TOKENS}
 
 
-async def test_queued_requests_stop_audits_but_sketches_are_still_collected(rig):
+async def test_audits_are_skipped_while_requests_queue_but_pending_kv_samples_are_still_fetched(rig):
     request = rig.start()
     rig.waiting.append("another request")
     assert not rig.start().call.audit
@@ -153,7 +153,7 @@ async def test_queued_requests_stop_audits_but_sketches_are_still_collected(rig)
 
 
 @pytest.mark.parametrize("outcome", Outcome)
-async def test_only_findings_are_acted_on_and_only_untested_audits_log_their_reason(rig, outcome, caplog):
+async def test_only_wrong_kv_is_reported_as_a_finding_and_only_inconclusive_audits_log_their_reason(rig, outcome, caplog):
     caplog.set_level(logging.INFO)
     rig.verdict = Verdict(outcome, reason="the reason")
     request = rig.start()

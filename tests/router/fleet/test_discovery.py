@@ -121,7 +121,7 @@ async def test_router_that_starts_during_an_outage_does_not_deny_that_a_model_ex
         assert (await router.ask(model="announced")).status_code == 404
 
 
-def test_first_listing_after_an_outage_is_partial_until_sidecars_have_announced_themselves():
+def test_instance_list_is_treated_as_incomplete_for_a_grace_period_after_a_directory_outage():
     listings = Listings()
     listings.note_outage()
     listings.complete((), b"", 100.0)

@@ -52,7 +52,7 @@ async def test_gather_paced_starts_calls_in_batches_without_waiting_for_a_hung_c
     assert batch_ends == {16, 32, 40}
 
 
-def test_a_scrape_skips_series_that_this_release_cannot_format() -> None:
+def test_metrics_scrape_skips_unknown_or_malformed_sidecar_series() -> None:
     metrics = NodeMetrics()
     metrics.add(b"\xff", (1,))
     metrics.add(b'[["later",["a"]],["rails",["a"]],["replicas",["a"]],["disk_blocks",["a"]]]', (1, 2, 3))

@@ -83,7 +83,7 @@ def assert_refused(response, setting):
 
 
 @pytest.mark.parametrize(("setting", "leaving"), [*((each, "d") for each in DIFFERENCES), ("page_size", "p")])
-async def test_sglang_request_is_refused_once_the_compatible_instance_has_left(fleet, setting, leaving):
+async def test_sglang_request_is_refused_if_only_incompatible_prefill_and_decode_instances_remain(fleet, setting, leaving):
     left = await add_mismatched(fleet, setting, leaving)
     assert (await fleet.ask()).status_code == 200
     await fleet.cluster.directory.withdraw(fleet.nodes[leaving].address)
@@ -92,7 +92,7 @@ async def test_sglang_request_is_refused_once_the_compatible_instance_has_left(f
 
 
 @pytest.mark.parametrize("info", [UNCHANGED_NAME, {}], ids=["as started", "renamed by a weight update"])
-async def test_sglang_request_is_refused_before_and_after_the_router_notices_a_crash(fleet, info):
+async def test_sglang_request_is_refused_if_the_only_compatible_decode_instance_has_crashed(fleet, info):
     left = await add_mismatched(fleet, "page_size", "d", info=info)
     await fleet.servers["d"].close()
     assert_refused(await fleet.ask(), "page_size")
@@ -124,7 +124,7 @@ async def test_sglang_request_waits_for_a_weight_update_despite_an_incompatible_
 
 
 @pytest.mark.parametrize("setting", ["revision", "quantization", "layers"])
-async def test_vllm_decode_instance_serves_alone_once_the_compatible_one_has_left(fleet, setting):
+async def test_vllm_decode_instance_prefills_locally_if_no_compatible_prefill_decode_pair_remains(fleet, setting):
     left = await add_mismatched(fleet, setting, "d", "vllm")
     await fleet.cluster.directory.withdraw(fleet.nodes["d"].address)
     await fleet.wait_for(*left)

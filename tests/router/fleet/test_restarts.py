@@ -130,7 +130,7 @@ async def test_nodes_that_do_not_return_after_an_outage_are_removed(model_dir, h
     assert [listings.complete((), b"", now) for now in (100, 109, 110)] == [(node.info,), (node.info,), ()]
 
 
-async def test_stopping_router_reads_the_rest_of_a_body_and_then_exits():
+async def test_stopping_router_serves_a_request_that_is_still_uploading_before_it_exits():
     body = json.dumps({**REQUEST, "user": "x" * 400_000}).encode()
     async with vllm_cluster([{}], [{}], stop_seconds=600) as fleet:
         url = fleet.http.base_url

@@ -213,7 +213,7 @@ def test_router_replicas_share_link_probes_and_a_new_router_finds_an_existing_fa
 
 
 @pytest.mark.parametrize(("usual", "cross", "state"), [(0, 0, "degraded"), (40, 0, "healthy"), (0, 0.45, "busy")])
-def test_new_retransmissions_on_a_quiet_port_are_a_fault_even_at_full_speed(usual, cross, state):
+def test_rise_in_retransmissions_without_cross_traffic_degrades_a_link_even_at_full_throughput(usual, cross, state):
     link = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), Probe("b", "tcp"))
     for at, num_lost in enumerate([usual] * 3 + [50] * 3):
         counters = {"retransmits": num_lost, "sent_packets": 500}

@@ -206,7 +206,7 @@ def test_turn_on_another_data_parallel_rank_is_a_routed_elsewhere_miss(ranks):
     assert instance.send(chat(*turns, "OK", write(50)), 30160, 0, rank=ranks[1])[0] is Cause.ROUTED_ELSEWHERE
 
 
-def test_engine_that_never_hits_is_not_said_to_evict():
+def test_miss_of_a_recent_prompt_is_not_attributed_to_eviction_if_the_engine_never_had_a_cache_hit():
     instance = Instance()
     body = chat(write(100), write(3000))
     assert [instance.send(body, 3100, 0)[0] for _ in range(3)] == [Cause.NEW_CONTENT, Cause.UNEXPLAINED, Cause.UNEXPLAINED]
@@ -225,7 +225,7 @@ def test_prefix_that_is_still_being_computed_is_a_not_ready_miss():
     assert instance.send(chat(write(3000), "two"), 3010, 0)[0] is Cause.NOT_READY
 
 
-def test_miss_cause_reflects_the_state_at_request_time_despite_batching():
+def test_miss_cause_reflects_the_cache_at_request_time_even_if_it_is_attributed_later():
     instance = Instance()
     instance.tracking.flushes = False
     finish_earlier = instance.dispatch(chat(write(3000), "one"))

@@ -122,7 +122,9 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
         assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
 
 
-async def test_explain_request_takes_the_miss_cause_from_the_store_lookup_under_the_response_id(tmp_path, monkeypatch, capsys):
+async def test_explain_request_api_takes_the_miss_cause_from_a_kv_store_lookup_logged_under_the_response_id(
+    tmp_path, monkeypatch, capsys
+):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
         unexplained = [Miss(Cause.UNEXPLAINED, 32)]

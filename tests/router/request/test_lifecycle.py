@@ -121,7 +121,7 @@ def test_time_limit_for_retrying_on_full_pools_restarts_once_decode_blocks_are_g
     assert isinstance(commands[-1], steps.StartTimer)
 
 
-def test_wait_for_a_busy_prefill_worker_is_bounded_despite_successful_grants() -> None:
+def test_retries_on_an_overloaded_prefill_worker_time_out_even_if_decode_blocks_are_reserved_each_time() -> None:
     attempts = machine(deadline=1e9)
     busy = steps.Failed(Part.PREFILL, OverloadedError("busy"))
     for now in (0.0, FULL_SECONDS - 1):
@@ -178,7 +178,7 @@ def test_stream_with_corrupted_pages_resumes_after_the_token_already_sent() -> N
     assert attempts.handle(steps.Failed(Part.DECODE, GONE), 1)[-1] == steps.End(GONE)
 
 
-def test_recomputation_after_corrupted_pages_survives_further_failures() -> None:
+def test_request_that_recomputes_corrupted_kv_is_retried_after_further_failures() -> None:
     attempts = machine()
     resumed(attempts)
     assert isinstance(attempts.handle(steps.Failed(Part.PREFILL, GONE), 1)[-1], steps.StartTimer)

@@ -46,7 +46,7 @@ async def test_first_follow_up_step_reuses_the_asyncio_task_of_the_step_that_sta
     assert (await request.settle())[4:] == [("cancelled", Part.DECODE)]
 
 
-async def test_a_retry_outlives_the_cancellation_of_the_step_that_failed():
+async def test_retry_started_by_a_failed_request_step_is_not_cancelled_with_that_step():
     request = Request()
     request.start(Part.PREFILL, lambda: (request.steps.cancel_all(), request.start(Part.CHOICE, waits=True)), request.log.clear)
     assert await request.settle() == [Part.PREFILL, Part.CHOICE]
@@ -68,7 +68,7 @@ async def test_request_step_started_by_a_step_of_the_same_kind_runs_and_can_be_c
     assert await request.settle() == [Part.CHOICE, Part.CHOICE, ("cancelled", Part.CHOICE)]
 
 
-async def test_cancelled_step_reports_nothing_even_if_it_is_restarted():
+async def test_callback_of_a_cancelled_request_step_never_runs_even_if_the_step_is_started_again():
     request = Request()
     request.start(Part.DECODE, request.log.clear, waits=True)
     await request.settle()

@@ -61,7 +61,7 @@ def test_ttft_stages_follow_the_critical_path(engine, calls, expected):
     assert tuple(stages.values()) == (1, 2, 7, *expected)
 
 
-def test_stages_add_up_whatever_the_instances_report(run_seed):
+def test_ttft_stages_sum_to_the_ttft_even_if_instances_report_invalid_timings(run_seed):
     rng = random.Random(run_seed)
 
     def draw_seconds():
@@ -159,7 +159,7 @@ def test_engine_counters_count_from_their_first_scrape_and_survive_restarts():
 
 
 @pytest.mark.parametrize("name", SLOW_PATHS)
-def test_every_cause_of_a_slow_path_is_explained(name):
+def test_every_cause_label_of_the_slow_path_metrics_has_an_explanation_or_is_listed_as_harmless(name):
     if name.startswith("vllm:"):
         causes = set(TokenOutcome)
     else:

@@ -123,7 +123,7 @@ def test_two_routers_report_the_same_pool_pressure_as_one_even_if_load_is_shared
     assert read_pressure(routers.sender, 0, others) == pytest.approx(read_pressure(single, 0))
 
 
-def test_expired_requests_of_a_peer_router_count_as_pressure_until_their_engine_reports_again():
+def test_load_of_a_silent_peer_router_counts_as_decode_pressure_until_the_engine_reports_its_load():
     routers = Routers()
     name = routers.place(0).pair.decode.name
     routers.receiver.registry.records[name].backlog.used_tokens = 0
@@ -141,7 +141,7 @@ def test_new_router_avoids_a_decode_instance_with_streams_from_before_its_start(
 
 
 @pytest.mark.parametrize("kv_events", [True, False])
-def test_three_simulated_routers_have_the_hits_and_goodput_of_one(kv_events):
+def test_three_simulated_routers_nearly_match_the_hit_ratio_and_goodput_of_a_single_router(kv_events):
     config = CompareConfig(kv_events=kv_events)
     requests = set_rate(load_windows(config, 1, 500)[0], 6)  # Near saturation, so short a run depends mostly on its seed.
     routing = build_routing(config, "auto-remote", 0)

@@ -233,7 +233,9 @@ def test_load_counts_per_data_parallel_rank(policy, num_ranks, prefill):
 
 @each_policy
 @pytest.mark.parametrize(("num_tokens", "num_running", "decode"), [(100_000, 3, "d1"), (100_000, 30, "d2"), (2000, 3, "d2")])
-def test_a_long_prefix_on_a_decode_instance_outweighs_some_load_without_handoff_reports(policy, num_tokens, num_running, decode):
+def test_decode_instance_that_caches_a_long_prefix_is_preferred_despite_load_before_any_handoff_is_timed(
+    policy, num_tokens, num_running, decode
+):
     fleet = Fleet("p d1 d2", policy)
     for _ in range(num_running):
         fleet.place(100_000, Failures(excluded={"d2"})).release_prefill(0)
@@ -302,7 +304,7 @@ def test_new_prefix_avoids_a_recently_busy_instance_whose_queue_is_empty():
     assert fleet.choose(num_tokens=500).pair.key == ("p1", "d1")
 
 
-def test_hits_that_never_materialize_are_discounted():
+def test_scheduler_learns_to_discount_predicted_cache_hits_that_engines_do_not_deliver():
     hits = {"p": 0.9, "d": 0.9}
     prediction = Fleet("p d").train(hit_ratios=hits).choose(hit_ratios=hits, needs_handoff=True).prediction
     assert (prediction.uncached_tokens, prediction.wire) == pytest.approx((8000, 8000 * KV_BYTES / BANDWIDTH), rel=0.01)
@@ -317,7 +319,7 @@ def test_placement_breaks_ties_randomly_and_counts_the_load_from_other_routers()
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_order_of_reports_keeps_predictions_finite_and_leaks_nothing(seed):
+def test_request_events_in_any_order_keep_latency_predictions_finite_and_leave_no_load_behind(seed):
     fleet = Fleet("p1 p2 d1 d2")
     rng = Random(seed)
     flights = []

@@ -61,7 +61,9 @@ def sketch(kv, table, **options):
 
 
 @pytest.mark.parametrize("is_misplaced", [False, True])
-def test_staged_handoff_is_audited_on_the_device(connect, in_vllm, is_misplaced, monkeypatch):
+def test_audit_of_gpu_kv_detects_misplaced_blocks_after_a_handoff_through_host_memory(
+    connect, in_vllm, is_misplaced, monkeypatch
+):
     monkeypatch.setenv(KEY_VARIABLE, "key")
     sent, before = (torch.from_numpy(random_kv(6, 4, seed=seed)) for seed in (1, 2))
     source = sent.to(GPU)

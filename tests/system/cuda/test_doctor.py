@@ -8,7 +8,7 @@ from kvferry.types import DevicePath
 from tests.system.cuda.conftest import GPU
 
 
-def test_rank_fills_and_verifies_a_cache_on_its_own_gpu():
+def test_doctor_fills_a_test_kv_cache_on_the_given_gpu_and_detects_its_corruption():
     with ExitStack() as stack:
         rank = Rank(stack, GPU.index, Engine.SGLANG, DevicePath.STAGED, 64, {})
         rank.prepare(1, "")

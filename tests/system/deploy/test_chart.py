@@ -103,7 +103,7 @@ def list_connector_settings(kind):
     return set(re.search(r"the settings are: (.*)\.", str(refusal.value))[1].split(", "))
 
 
-def test_chart_knows_the_settings_of_both_connectors():
+def test_chart_lists_the_same_connector_settings_as_the_vllm_and_sglang_connectors_accept():
     """The chart sets the socket directory, and runs the sidecar itself."""
     assert list_connector_settings("vllm") == {*vllm_settings._PARSERS, *vllm_settings._ALIASES} - {"sidecar"}
     sources = "".join(path.read_text() for path in (CHART.parents[1] / "workers/sglang").rglob("*.py"))
@@ -201,7 +201,7 @@ def test_device_path_reaches_the_engine_and_only_nixl_opens_ports(kind, path):
             assert found == ({}, {"nvidia.com/gpu": 1}, ["DAC_OVERRIDE"])
 
 
-def test_worker_pods_wait_for_their_leader_as_long_as_it_may_run():
+def test_prestop_hook_of_worker_pods_waits_for_the_leader_pods_whole_grace_period():
     objects = render({"drainSeconds": 100, "engine": {"nodes": 2, "dataParallelSize": 2}})
     hook = get_container(objects, "decode", "engine", is_worker=True)["lifecycle"]["preStop"]["exec"]["command"][-1]
     assert "time.monotonic() + 130\n" in hook
@@ -226,7 +226,7 @@ def test_values_of_a_release_without_nixl_still_render():
     )
 
 
-def test_helm_test_runs_verify_and_may_reach_the_router():
+def test_helm_test_pod_runs_kvferry_verify_and_the_network_policy_lets_it_reach_the_router():
     objects = render({"networkPolicy": {"clients": [{"podSelector": {"matchLabels": {"app": "gateway"}}}]}})
     pod = objects["Pod", "kvferry-verify"]
     config = parse(VerifyConfig, pod["spec"]["containers"][0]["args"], {}, prog="verify")

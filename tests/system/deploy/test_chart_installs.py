@@ -83,7 +83,7 @@ def test_helm_release_can_switch_workload_kinds_and_keeps_its_volume_claims_acro
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-def test_groups_of_pods_are_admitted_and_scaled(apiserver, kind):
+def test_api_server_accepts_multi_node_engine_workloads_and_their_autoscalers(apiserver, kind):
     namespace = apiserver.create_namespace("privileged")
     scaled = {"autoscaling": {"enabled": True, "behavior": {"scaleDown": {"stabilizationWindowSeconds": 900}}}}
     values = {

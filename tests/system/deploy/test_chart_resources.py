@@ -56,7 +56,7 @@ def test_each_rank_gets_a_gpu_and_each_kv_event_publisher_a_port(engine, num_gpu
         ({"env": [{"name": "NVIDIA_VISIBLE_DEVICES", "value": "all"}]}, 1, False),
     ],
 )
-def test_gpu_limit_is_kept_with_a_warning_if_ranks_lack_a_gpu(engine, limit, warns):
+def test_chart_keeps_a_gpu_limit_below_the_number_of_ranks_but_warns(engine, limit, warns):
     values = {"engine": engine | {"tensorParallelSize": 4, "resources": {"limits": {GPU: limit}}}}
     assert get_resources(render(values), "engine")["limits"] == {GPU: limit}
     notes = helm("install", "kvferry", CHART, "--dry-run=client", values=values).partition("NOTES:")[2]
@@ -95,7 +95,7 @@ def test_sidecar_memory_request_covers_its_kv_pools(engine, sidecar, prefill, de
     assert [get_resources(objects, "sidecar", role)["requests"]["memory"] for role in ("prefill", "decode")] == [prefill, decode]
 
 
-def test_huge_pages_replace_memory_and_the_disk_tier_is_sized():
+def test_sidecar_requests_huge_pages_instead_of_memory_and_ephemeral_storage_for_its_disk_tier():
     sidecar = {"storeBytes": "16Gi", "hugePages": "auto", "diskBytes": "100Gi"}
     objects = render({"engine": {"tensorParallelSize": 8}, "sidecar": sidecar})
     assert get_resources(objects, "sidecar") == {
@@ -236,7 +236,7 @@ def test_vllm_waits_for_its_engines_as_long_as_the_startup_probe():
         ]
 
 
-def test_stateful_sets_replace_as_many_pods_as_may_be_unavailable():
+def test_max_unavailable_value_reaches_the_stateful_set_update_strategy_unless_it_is_zero():
     engine = {"cacheVolume": {"persistent": True, "size": "1Gi"}}
     objects = render({"engine": engine, "decode": {"engine": {"rollingUpdate": {"maxUnavailable": "25%"}}}})
     assert objects["StatefulSet", "kvferry-decode"]["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": "25%"}

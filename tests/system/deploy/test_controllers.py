@@ -138,7 +138,7 @@ def test_stateful_set_with_host_network_and_an_init_container_rolls_over(runtime
 
 
 @pytest.mark.extended
-def test_pods_do_not_wait_for_replacements_that_will_not_come(cluster):
+def test_terminating_pods_do_not_wait_for_a_replacement_after_scale_to_zero_or_uninstall(cluster):
     cluster.install(VALUES | scale(router=1, prefill=2))
     prefills = cluster.list_pods("prefill")
     [decoder] = cluster.list_pods("decode")

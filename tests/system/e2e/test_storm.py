@@ -48,7 +48,7 @@ def test_overload_gives_right_responses_or_clean_refusals(build: Any, arguments:
         assert not cluster.defects()
 
 
-def test_no_block_stays_held_by_clients_that_leave(tmp_path: Path) -> None:
+def test_client_disconnects_leak_no_kv_blocks(tmp_path: Path) -> None:
     """At every moment of a request, the ends of very short ones included: there the caller leaves while calls end."""
     model = tiny_llama(tmp_path / "model", seed=SEED)
     with started(model, tmp_path / "run", "--chunk-tokens=32", "--pool-bytes=1MiB") as cluster:

@@ -98,7 +98,7 @@ def test_delete_is_visible_to_another_lmcache_server_on_the_same_sidecar(start_c
 
 
 @pytest.mark.parametrize("num_tokens", [128, 512])
-def test_chunk_of_another_size_is_a_miss(start_cache, num_tokens):
+def test_loading_a_chunk_with_a_different_token_count_than_was_stored_is_a_miss(start_cache, num_tokens):
     cache = start_cache()
     cache.store(list_keys(1))
     assert cache.load(list_keys(1), MemoryLayoutDesc([torch.Size([2, 4, num_tokens, 64])], [torch.bfloat16])) == 0

@@ -50,7 +50,7 @@ def test_head_major_blocks_are_read_by_a_torch_client(connect, start_sidecar):
     assert torch.equal(out, expected)
 
 
-def test_strided_view_is_written_in_place(connect):
+def test_get_into_writes_kv_in_place_into_a_strided_paddle_view(connect):
     client = connect()
     kv = random_kv(8)
     memory = paddle.zeros([3, 2, 4, 10, 16])

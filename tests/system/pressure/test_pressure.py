@@ -25,7 +25,7 @@ def test_pool_under_pressure_evicts_no_held_block_and_refuses_no_request_that_fi
 
 
 @given(seed=st.integers(0, 1 << 32), size=st.integers(8, 40), eviction=st.sampled_from(Eviction))
-def test_no_block_is_evicted_before_its_descendants(seed: int, size: int, eviction: Eviction) -> None:
+def test_kv_block_is_not_evicted_before_the_later_blocks_of_its_prefix(seed: int, size: int, eviction: Eviction) -> None:
     load = Load(Random(seed), size, eviction)
     for _ in range(200):
         load.step()

@@ -70,7 +70,7 @@ async def test_failover_gives_the_same_output_despite_tokens_without_text_or_a_t
             assert merge(await rig.stream(USAGE | body, num_events)) == expected, num_events
 
 
-async def test_stream_does_not_fail_over_if_a_parser_has_consumed_text():
+async def test_stream_does_not_fail_over_if_the_engines_tool_parser_has_withheld_generated_text():
     async with start() as rig:
         rig.engine.has_tool_parser = True
         rig.engine.num_consumed = 1

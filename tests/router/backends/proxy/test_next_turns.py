@@ -57,7 +57,7 @@ def test_edited_or_much_longer_prompt_is_not_treated_as_the_next_turn_of_a_conve
     ("num_new_bytes", "num_confirmed", "age", "needs_rendering"),
     [(8000, 99_000, 30, False), (24_000, 99_000, 30, True), (8000, 0, 30, True), (8000, 99_000, 90, True)],
 )
-def test_turn_is_tokenized_again_only_if_the_remembered_tokens_are_far_behind_unconfirmed_or_old(
+def test_turn_is_tokenized_again_only_if_its_cached_tokenization_is_much_shorter_unconfirmed_or_old(
     num_new_bytes, num_confirmed, age, needs_rendering
 ):
     base = KnownPrompt(BASE.prompt, BASE.tokens, expires=600, num_confirmed=num_confirmed)

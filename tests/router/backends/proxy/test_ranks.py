@@ -60,7 +60,7 @@ async def test_load_based_placement_lets_the_engine_choose_the_dp_rank():
         assert not any("x-data-parallel-rank" in each.headers for each in router.decode[0].asked)
 
 
-async def test_popular_prefix_spreads_and_avoids_a_rank_that_others_keep_busy():
+async def test_requests_with_a_hot_prefix_spread_over_dp_ranks_and_avoid_a_busy_rank():
     async with start(loads=[0, 50, 0, 0]) as router:
         [server] = router.decode
         prompt = "a" * 2 * TURN

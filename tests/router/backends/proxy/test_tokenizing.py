@@ -104,7 +104,7 @@ def test_token_cache_evicts_its_oldest_prompts_when_full():
     assert [known.find(each, 0) is not None for each in prompts] == [False, True, True]
 
 
-def test_prompts_that_are_never_continued_leave_room_for_conversations():
+def test_single_turn_prompts_do_not_evict_ongoing_conversations_from_the_token_cache():
     # 1 MiB of tokens
     known = KnownPrompts()
     tokens = np.zeros(1 << 18, np.uint32)

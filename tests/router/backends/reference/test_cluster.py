@@ -182,7 +182,7 @@ async def test_restarted_node_is_probed_and_its_old_incarnation_dropped(model_di
             await reborn.die()
 
 
-async def test_a_node_that_drains_gets_nothing_new_and_finishes_what_it_has(model_dir: Path, hub: Hub) -> None:
+async def test_draining_node_gets_no_new_requests_and_finishes_its_running_ones(model_dir: Path, hub: Hub) -> None:
     nodes = [FakeNode("p", Role.PREFILL, model_dir, hub), *(FakeNode(n, Role.DECODE, model_dir, hub) for n in ("d1", "d2"))]
     for node in nodes[1:]:
         node.script.decode_seconds = 0.3

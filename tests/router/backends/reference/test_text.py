@@ -108,7 +108,9 @@ def test_tokens_without_text_do_not_grow_the_decoding_window() -> None:
 
 
 @given(TEXTS, STOPS, st.lists(st.integers(0, 200), max_size=30))
-def test_streamed_stop_strings_match_a_search_of_the_whole_text(text: str, stops: list[str], edges: list[int]) -> None:
+def test_streaming_stop_filter_cuts_at_the_same_place_as_a_search_of_the_whole_text(
+    text: str, stops: list[str], edges: list[int]
+) -> None:
     places = sorted({0, len(text), *(edge % (len(text) + 1) for edge in edges)})
     chunks = [text[start:end] for start, end in itertools.pairwise(places)]
     stop_filter = StopFilter(stops)

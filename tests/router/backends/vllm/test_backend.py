@@ -340,7 +340,7 @@ async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_star
         assert await count_early(router, await queue_prefills(router, 8), prefill_seconds=30) == 8
 
 
-async def test_concurrent_dispatch_with_a_sidecar_of_an_earlier_release_needs_an_idle_instance() -> None:
+async def test_decode_is_dispatched_early_only_for_an_idle_prefill_instance_if_its_sidecar_cannot_report_starts() -> None:
     async with concurrent_cluster(1, await_start=False) as router:
         assert await count_early(router, await queue_prefills(router, 3)) == 1
         assert await router.counted('sequential_dispatches_total{why="no_start_report"}') == 2
@@ -479,7 +479,7 @@ def _refuses_connections(port: int) -> bool:
         return sock.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
 
 
-async def test_a_silent_instance_does_not_block_readiness(monkeypatch):
+async def test_router_becomes_ready_although_one_instance_never_responds(monkeypatch):
     async with vllm_cluster() as router:
         monkeypatch.setattr("kvferry.router.backends.vllm.monitor._CHECK_SECONDS", 1.0)
         with socket.create_server(("127.0.0.1", 0)) as silent:  # The kernel accepts connections, but nothing responds.
@@ -507,7 +507,7 @@ async def test_url_passwords_are_never_shown(caplog):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_a_shared_prefix_stays_cached_and_is_reported_under_concurrent_dispatch(stream):
+async def test_usage_reports_prefix_cache_hits_when_prefill_and_decode_are_dispatched_concurrently(stream):
     options = {"stream": True, "stream_options": {"include_usage": True}} if stream else {}
     async with concurrent_cluster() as router:
         for server in router.prefill:
@@ -668,14 +668,14 @@ async def test_a_request_that_crashes_an_engine_is_not_replayed(kind):
 
 
 @pytest.mark.parametrize("fields", [{"prompt_logprobs": 0}, {"echo": True, "logprobs": 1}])
-async def test_prompt_logprobs_go_to_one_instance(fields):
+async def test_request_for_prompt_logprobs_is_not_disaggregated(fields):
     async with vllm_cluster() as router:
         await router.ask(**fields)
         assert [len(server.asked) for server in router.prefill + router.decode] == [0, 0, 1, 0]
         assert await router.counted('undivided_requests_total{why="prompt_logprobs"}') == 1
 
 
-async def test_one_failing_prefill_instance_among_working_ones_is_degraded(monkeypatch):
+async def test_prefill_instance_whose_handoffs_fail_is_reported_and_avoided_while_another_works(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.vllm.backend._SUSPENSION_SECONDS", (60.0,))
     node = NodeAddress("n", "1" * 16)
 

@@ -50,7 +50,7 @@ async def test_any_router_finds_a_stored_response():
 
 
 @pytest.mark.parametrize("source_status", [200, 503], ids=["restarted", "down"])
-async def test_router_finds_a_response_that_another_router_has_moved(source_status):
+async def test_stored_response_is_found_after_another_router_migrated_it_to_another_instance(source_status):
     async with vllm_cluster([{}], [{"can_resume": True}] * 3) as router:
         response_id = (await router.http.post("/v1/responses", json={"input": "a"})).json()["id"]
         _, target, source = sorted(router.decode, key=lambda each: len(each.responses))

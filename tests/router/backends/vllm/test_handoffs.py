@@ -14,7 +14,7 @@ def run(health, count, totals, **confirmed):
     return health.take_failing()
 
 
-def test_prefill_instance_with_failing_handoffs_is_suspended_again_at_once_until_one_succeeds():
+def test_one_failed_handoff_suspends_a_previously_suspended_prefill_instance_unless_one_succeeded_since():
     health = HandoffHealth()
     assert run(health, 7, (7, 7), a=True, b=False) == {}
     assert run(health, 1, (8, 8), a=True, b=False) == {"b": 1}

@@ -35,7 +35,7 @@ def test_requests_of_other_routers_make_an_instance_busy():
     assert create_overlap().plan(fleet.place(), "t", 0).awaits_start
 
 
-def test_instance_that_cannot_report_prefill_starts_gets_concurrent_dispatch_only_when_idle_until_rechecked():
+def test_busy_instance_that_cannot_report_prefill_starts_gets_no_early_decode_dispatch_for_a_minute():
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     overlap.note_start_unsupported("p0", 0)
@@ -67,7 +67,7 @@ def test_decode_is_dispatched_only_for_the_last_seconds_of_a_long_prefill():
     [(50_000, 0.0, 3), (50_000, 0.5, 1), (50_000, 0.9, 0), (0, 0.0, 1)],
     ids=["empty", "half full", "nearly full", "unknown size"],
 )
-def test_unfinished_prefills_get_at_most_half_of_the_free_blocks(capacity, usage, expected):
+def test_decode_requests_dispatched_during_prefill_reserve_at_most_half_of_the_free_kv_blocks(capacity, usage, expected):
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     fleet.scheduler.report_engine_load("d0", 0, 0, capacity)
@@ -79,7 +79,7 @@ def test_unfinished_prefills_get_at_most_half_of_the_free_blocks(capacity, usage
 
 
 @pytest.mark.parametrize("obstacle", [None, "off", "short", "unsupported", "busy prefill", "busy decode"])
-def test_split_prefill_needs_a_long_prompt_and_idle_instances(obstacle):
+def test_decode_instance_shares_the_prefill_work_only_for_a_long_prompt_when_both_instances_are_idle(obstacle):
     fleet = Fleet("p0 d0")
     overlap = create_overlap(RESPONSE | {"shares_prompts": obstacle != "unsupported"}, splits_prefill=obstacle != "off")
     if obstacle == "busy prefill":
@@ -110,14 +110,14 @@ def decide(overlap, *route):
     return overlap.decide(Fleet("p0 d0").place(), "t", 0, Route(*route))
 
 
-def test_concurrent_dispatch_stays_off_twenty_responses_after_a_prefills_transfer_address_changed():
+def test_decode_is_not_dispatched_early_for_twenty_responses_after_the_prefill_address_changes():
     overlap = create_overlap()
     for port in (2, *[1] * 20):
         overlap.note_response("p0", RESPONSE | {"remote_port": port})
     assert decide(overlap) is Obstacle.ADDRESS_CHANGED
 
 
-def test_each_data_parallel_engine_has_its_own_address_and_queue():
+def test_early_decode_dispatch_tracks_the_transfer_address_and_queue_of_each_prefill_dp_rank():
     overlap = create_overlap(RESPONSE | {"remote_dp_rank": 4})
     assert decide(overlap, "/chat") is Obstacle.UNKNOWN_RANK
     assert decide(overlap, "/chat", 5) is Obstacle.NEW_ENGINE
@@ -135,7 +135,7 @@ def test_prefill_and_decode_are_not_dispatched_concurrently_with_a_non_kvferry_c
     assert overlap.plan(Fleet("p0 d0").place(), "t", 0) is None
 
 
-def test_checksums_rule_out_concurrent_dispatch_unless_the_connector_sends_them():
+def test_decode_is_not_dispatched_early_if_it_needs_kv_checksums_from_the_prefill_response():
     response = RESPONSE | {"kv_checksums": "AAAA"}
     assert create_overlap(response).predict_params("p0", "t") is None
     assert "kv_checksums" not in create_overlap(response | {"sends_checksums": True}).predict_params("p0", "t")

@@ -18,7 +18,9 @@ def _frequent_checks(monkeypatch):
 
 
 @pytest.mark.parametrize(("side", "num_attempts"), [("prefill", 2), ("decode", 1)])
-async def test_paused_instance_is_avoided_and_keeps_only_its_decode_requests(side, num_attempts):
+async def test_paused_instance_gets_no_new_requests_and_its_prefills_but_not_its_decodes_are_retried_elsewhere(
+    side, num_attempts
+):
     async with vllm_cluster(**{side: [{"paused": False, "hold": asyncio.Event()}, {}]}) as router:
         paused, other = getattr(router, side)
         waiting = asyncio.create_task(router.ask())

@@ -141,7 +141,7 @@ def fleet():
     assert not errors
 
 
-def test_request_moves_once_to_the_instance_with_the_least_load(fleet):
+def test_request_migrates_once_to_the_least_loaded_instance(fleet):
     run = fleet.add_request().run
     fleet.sweep()
     fleet.sweep()
@@ -159,7 +159,7 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("reason", UNFIT)
-def test_request_waits_on_its_source_until_a_target_is_fit(fleet, reason):
+def test_request_stays_on_the_draining_instance_until_a_migration_target_is_eligible(fleet, reason):
     run = fleet.add_request().run
     UNFIT[reason](fleet, fleet.b)
     fleet.a.free_tokens = 0
@@ -171,7 +171,7 @@ def test_request_waits_on_its_source_until_a_target_is_fit(fleet, reason):
 
 
 @pytest.mark.parametrize("fields", [{"can_prove": False}, {"kv_format": make_format(dtype="bf16")}], ids=["release", "KV format"])
-def test_target_of_an_earlier_release_or_another_kv_format_is_the_last_resort(fleet, fields):
+def test_migration_target_of_an_earlier_release_or_another_kv_format_is_chosen_last(fleet, fields):
     fleet.a.announce(**fields)
     fleet.b.free_tokens = ROOM + 1
     runs = [fleet.add_request().run for _ in range(2)]
@@ -190,7 +190,7 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_request_that_cannot_move_does_not_hold_up_others(fleet, obstacle):
+def test_request_that_cannot_migrate_does_not_block_the_migration_of_others(fleet, obstacle):
     blocked = fleet.add_request()
     other = fleet.add_request()
     OBSTACLES[obstacle](blocked)
@@ -198,7 +198,7 @@ def test_request_that_cannot_move_does_not_hold_up_others(fleet, obstacle):
     assert (blocked.run.targets, other.run.targets) == ([], ["a"])
 
 
-def test_request_with_kv_of_earlier_weights_must_stay(fleet):
+def test_request_whose_kv_predates_a_weight_update_is_not_migrated(fleet):
     attempt = fleet.add_request(outputs=(Output([1], computation=Computation(has_stale_kv=True)),))
     fleet.sweep()
     assert attempt.must_stay
@@ -206,7 +206,7 @@ def test_request_with_kv_of_earlier_weights_must_stay(fleet):
 
 
 @pytest.mark.parametrize(("num_samples", "targets"), [(1, []), (2, ["a"])])
-def test_request_moves_only_with_an_unfinished_sample(fleet, num_samples, targets):
+def test_request_migrates_only_if_one_of_its_sequences_is_unfinished(fleet, num_samples, targets):
     attempt = fleet.add_request(outputs=(Output([1], finish_reason="stop"),), has_finished=True)
     attempt.num_samples = num_samples
     fleet.sweep()
@@ -217,7 +217,9 @@ def test_request_moves_only_with_an_unfinished_sample(fleet, num_samples, target
     ("can_prove", "features_off", "num_reserved"),
     [(True, [], ROOM), (True, ["another"], ROOM), (True, [OptionalFeature.MOVE_ADMISSION], 2 * ROOM), (False, [], 2 * ROOM)],
 )
-def test_routers_divide_the_room_of_a_target_that_does_not_check_it(fleet, can_prove, features_off, num_reserved):
+def test_router_uses_only_its_share_of_a_migration_targets_capacity_if_the_target_does_not_check_capacity(
+    fleet, can_prove, features_off, num_reserved
+):
     fleet.leaving.add("b")
     fleet.a.announce(can_prove=can_prove)
     fleet.a.record.features_off = tuple(FeatureOff(feature, "") for feature in features_off)
@@ -227,7 +229,7 @@ def test_routers_divide_the_room_of_a_target_that_does_not_check_it(fleet, can_p
 
 
 @pytest.mark.parametrize("event", ["the request ends", "the drain is cancelled"])
-def test_move_that_becomes_needless_releases_its_room_and_its_offer(fleet, event):
+def test_migration_that_is_no_longer_needed_frees_target_capacity_and_cancels_the_kv_transfer(fleet, event):
     fleet.enable_offers()
     attempt = fleet.add_request()
     fleet.mover.sweep(fleet.leaving)
@@ -242,7 +244,7 @@ def test_move_that_becomes_needless_releases_its_room_and_its_offer(fleet, event
     assert fleet.source.actions == [Action.PROMPT, Action.OFFER, Action.WITHDRAW]
 
 
-def test_refused_moves_alternate_between_targets_with_growing_backoff_and_timeout(fleet):
+def test_refused_migration_alternates_between_targets_with_growing_backoff_and_timeout(fleet):
     run = fleet.add_request().run
     tries = []
     for second in range(25):
@@ -254,7 +256,7 @@ def test_refused_moves_alternate_between_targets_with_growing_backoff_and_timeou
     assert tries == [(0, "a", 15), (1, "b", 15), (5, "a", 30), (9, "b", 30), (17, "a", 40)]
 
 
-def test_three_refusals_also_delay_untried_targets_until_a_move_succeeds(fleet):
+def test_migration_backs_off_even_from_untried_targets_after_three_refusals_until_it_succeeds(fleet):
     attempt = fleet.add_request()
     attempt.tried.update(x=1, y=1, z=1)
     fleet.sweep()
@@ -267,7 +269,7 @@ def test_three_refusals_also_delay_untried_targets_until_a_move_succeeds(fleet):
 
 
 @pytest.mark.parametrize("has_lost_source", [False, True])
-def test_move_times_out_only_if_its_source_can_continue(fleet, has_lost_source):
+def test_migration_times_out_only_if_the_source_instance_can_still_serve_the_request(fleet, has_lost_source):
     run = fleet.add_request().run
     fleet.sweep()
     [move] = run.moves
@@ -279,14 +281,14 @@ def test_move_times_out_only_if_its_source_can_continue(fleet, has_lost_source):
 
 
 @pytest.mark.parametrize(("response", "prompt"), [(b"[1,2]", "[1,2]"), (b"<html>", "")])
-def test_trail_takes_only_a_token_list_as_the_prompt(fleet, response, prompt):
+def test_prompt_fetched_for_a_migration_is_recorded_only_if_it_is_a_list_of_token_ids(fleet, response, prompt):
     fleet.source.responses[Action.PROMPT] = response
     attempt = fleet.add_request()
     fleet.sweep()
     assert attempt.trail.prompt == prompt
 
 
-def test_source_of_an_earlier_release_gets_no_action_that_it_lacks(fleet):
+def test_migration_sends_no_unsupported_command_to_a_source_engine_of_an_earlier_release(fleet):
     fleet.enable_offers()
     fleet.source.features.remove(Feature.PROOF)
     run = fleet.add_request().run
@@ -297,7 +299,7 @@ def test_source_of_an_earlier_release_gets_no_action_that_it_lacks(fleet):
 
 
 @pytest.mark.parametrize(("stage", "offers"), [(Stage.HANDOFF, [OFFER, None]), (None, [OFFER])])
-def test_move_is_repeated_without_kv_only_if_its_handoff_failed(fleet, stage, offers):
+def test_migration_is_retried_without_kv_transfer_only_if_the_kv_handoff_failed(fleet, stage, offers):
     fleet.enable_offers()
     fleet.source.responses[Action.SNAPSHOT] = encode_record()
     attempt = fleet.add_request(stream=False)
@@ -313,7 +315,7 @@ def test_move_is_repeated_without_kv_only_if_its_handoff_failed(fleet, stage, of
     assert attempt.tried == ({} if stage else {"a": 1})
 
 
-def test_suspended_stream_moves_once_its_trail_has_the_offered_tokens(fleet):
+def test_paused_stream_migrates_only_after_the_router_has_relayed_all_tokens_generated_so_far(fleet):
     fleet.enable_offers(Offer("kv", num_output_tokens=12, is_suspended=True))
     run = fleet.add_request().run
     fleet.sweep()
@@ -327,7 +329,7 @@ def test_suspended_stream_moves_once_its_trail_has_the_offered_tokens(fleet):
     assert Action.WITHDRAW not in fleet.source.actions
 
 
-def test_request_that_does_not_stream_has_moved_once_its_target_shows_a_new_token(fleet):
+def test_migration_of_a_non_streaming_request_completes_when_the_target_generates_a_new_token(fleet):
     run = fleet.add_request(stream=False).run
     fleet.sweep()
     assert not run.moves, "the source has no snapshot yet"
@@ -344,7 +346,7 @@ def test_request_that_does_not_stream_has_moved_once_its_target_shows_a_new_toke
     assert not move.has_stayed
 
 
-def test_requested_move_goes_once_to_its_destination_with_the_longest_timeout(fleet):
+def test_explicitly_requested_migration_runs_once_to_the_given_instance_with_the_maximum_timeout(fleet):
     fleet.add_request()
     run = fleet.add_request().run
     assert fleet.loop.run_until_complete(fleet.mover.move_one(run)) is None
