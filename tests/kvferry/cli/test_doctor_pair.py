@@ -143,7 +143,7 @@ def test_unequal_mtus_are_reported_as_slow(here: int, there: int, state: CheckSt
     assert whose in row.hint
 
 
-def test_both_sides_pair_ports_in_the_same_way(machine: Path) -> None:
+def test_doctors_on_both_hosts_choose_the_same_nic_port_pairs(machine: Path) -> None:
     add(machine, *(f"mlx5_{number}" for number in range(3)))
     ways = [(port, port.gids[0]) for port in discover(machine)]
     names = [(str(port), str(gid.network)) for port, gid in ways]

@@ -109,7 +109,9 @@ def test_fabric_checks_report_unknown_if_the_pod_hides_their_sysfs_files(examine
         ({"rp_cnp_handled": 0, "rdma_tx_packets": 0}, None),
     ],
 )
-def test_pod_that_shares_a_device_reports_what_counters_it_lacks(examine, tmp_path, monkeypatch, counters, text):
+def test_fabric_check_reports_the_port_counters_that_a_pod_sharing_a_nic_cannot_read(
+    examine, tmp_path, monkeypatch, counters, text
+):
     shutil.rmtree(tmp_path / PORT / "counters")
     monkeypatch.setattr("kvferry.transfer.fabric.netlink.read_rdma_counters", lambda *_: counters)
     assert [row.startswith("unknown") and text in row for row in examine({})] == ([True] if text else [])
