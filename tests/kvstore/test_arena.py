@@ -133,7 +133,7 @@ def test_huge_pages_are_advised_before_the_memory_is_populated(monkeypatch: pyte
     assert set(taken) == {0}
 
 
-def test_memory_is_released_if_it_cannot_be_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_closes_its_memfd_if_preallocation_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -279,7 +279,7 @@ def group(directory: Path, limit_name: str, limit: str, usage_name: str, usage: 
     (directory / "memory.stat").write_text(f"anon 5\n{inactive_name} {inactive}\n")
 
 
-def test_tightest_limit_of_the_host_and_enclosing_cgroups_applies(tmp_path: Path) -> None:
+def test_available_memory_is_the_lowest_of_the_host_and_enclosing_cgroup_limits(tmp_path: Path) -> None:
     machine(tmp_path, 1000, "0::/a/b\n")
     assert available_memory(tmp_path) == Available(1000 * 1024, "the machine's available memory")
     mount = tmp_path / "sys/fs/cgroup"

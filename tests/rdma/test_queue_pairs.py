@@ -93,7 +93,7 @@ def test_write_outside_a_memory_window_fails_with_a_remote_access_error(
         ("RDMA_READ", False, WorkStatus.REM_ACCESS_ERR),
     ],
 )
-def test_region_key_grants_at_most_read_access(
+def test_rkey_of_a_whole_memory_region_never_allows_remote_writes(
     verb: str, readable: bool, end: WorkStatus, adapter: Adapter, pair: tuple[Queue, Queue]
 ) -> None:
     pages = np.zeros((2, PAGE), np.uint8)

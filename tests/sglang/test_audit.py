@@ -48,7 +48,7 @@ def run_audited(pair, send, outcome):
 
 @pytest.mark.sglang_ci
 @pytest.mark.healthy_fleet
-def test_verify_passes_with_experts_and_data_parallelism_and_locates_a_fault(moe):
+def test_verify_command_passes_on_a_data_parallel_moe_model_and_an_audit_locates_injected_corruption(moe):
     moe.servers.verify_fleet(moe.prefill, moe.decode)
     check_passes(moe.router.url, CHECKS, "--skip=failover")
     with moe.servers.planting(when="received", kind="foreign", layer=1, block=2):
@@ -88,7 +88,7 @@ def list_stored(pair):
 
 
 @pytest.mark.healthy_fleet
-def test_verify_passes_and_cleans_up(pair):
+def test_verify_command_passes_on_a_healthy_fleet_and_leaves_no_test_kv_in_the_store(pair):
     before = list_stored(pair)
     check_passes(pair.url, CHECKS)
     assert list_stored(pair) <= before
@@ -135,7 +135,7 @@ def test_continuous_audit_evicts_wrong_kv_from_the_store(servers, pair):
 
 
 @pytest.mark.healthy_fleet
-def test_windows_are_evicted_with_their_prefix(tmp_path):
+def test_evicting_a_prefix_also_removes_its_sliding_window_kv_from_memory_and_the_object_store(tmp_path):
     prompt = draw("window", 325)
     num_objects = 1 + 2 + 5  # The batches have 7 and 13 pages of main KV, and 39 blocks of the window.
 

@@ -156,7 +156,7 @@ async def test_request_migrates_with_its_sliding_window_kv_unless_the_window_has
 
 
 @pytest.mark.healthy_fleet
-def test_windows_cross_tensor_parallel_sizes_and_are_audited(gemma, wide):
+def test_sliding_window_kv_is_handed_off_between_tp_sizes_and_an_audit_locates_injected_corruption(gemma, wide):
     decode = gemma.start_instance("decode-tp2", "decode", CHECKSUMS, "--disaggregation-decode-enable-radix-cache", tp_size=2)
     gemma.verify_fleet(gemma.prefill, wide, gemma.decode)
     for pair in (wide, gemma.decode), (gemma.prefill, decode), (wide, decode):

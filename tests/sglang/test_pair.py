@@ -155,7 +155,7 @@ def test_request_retracted_by_pausing_the_engine_is_prefilled_again_and_gives_th
     assert count_sent_bytes(fleet.prefill) - sent >= 4 * PAGE_BYTES
 
 
-def test_sglang_router_drives_the_pair(fleet, servers):
+def test_handoffs_give_correct_tokens_behind_sglangs_own_router(fleet, servers):
     port = next(ports)
     sent = count_sent_bytes(fleet.prefill)
     command = [

@@ -92,7 +92,7 @@ CORPUS = build_corpus()
 
 
 @pytest.mark.parametrize("name", CORPUS)
-def test_router_answers_as_a_single_server(fleet, name):
+def test_router_responses_equal_those_of_a_standalone_sglang_server(fleet, name):
     case = CORPUS[name]
     sent = count_sent_bytes(fleet.prefill)
     case.compare(fleet.single.url, fleet.router.url)

@@ -110,7 +110,7 @@ async def test_request_moves_with_its_recurrent_state(qwen, caplog, stream, fiel
 
 
 @pytest.mark.sglang_ci
-def test_retraction_under_the_overlap_scheduler_keeps_the_state(qwen):
+def test_retracted_request_keeps_its_recurrent_state_under_the_overlap_scheduler(qwen):
     flags = (*FLAGS, "--max-total-tokens=160", "--num-reserved-decode-tokens=1")
     with Servers(qwen.directory, qwen.model) as servers:
         decode = servers.start_instance("small", "decode", *flags, overlaps=True, **ENVIRONMENT)
@@ -128,7 +128,7 @@ def test_verify_passes_and_reports_a_zeroed_recurrent_state(qwen):
 
 
 @pytest.mark.healthy_fleet
-def test_states_are_staged_to_two_ranks_and_audited_there(qwen, add_decode):
+def test_recurrent_states_are_handed_off_to_two_tp_ranks_and_an_audit_locates_a_zeroed_one(qwen, add_decode):
     decode = add_decode("wide", tp_size=2)
     qwen.verify_fleet(qwen.prefill, qwen.decode, decode)
     qwen.reference.check_pair(qwen.prefill, decode)

@@ -78,7 +78,7 @@ def check_store_hits(generate, server, checkpoint):
 
 
 @pytest.mark.sglang_ci
-def test_store_hit_ends_where_routed_experts_are_first_requested(moe):
+def test_stored_kv_is_not_reused_for_tokens_whose_routed_experts_are_requested(moe):
     def generate(*arguments, **fields):
         flush(moe.decode)  # Its hits would count as cached tokens too.
         return moe.router.generate(*arguments, routed_dp_rank=0, **fields)

@@ -119,7 +119,9 @@ all_faults = st.builds(
 
 @given(faults=all_faults, seed=st.integers(0, 2**32), data=st.data())
 @settings(max_examples=150)
-def test_every_hand_off_ends_once_on_time_with_the_right_result(faults: Faults, seed: int, data: st.DataObject) -> None:
+def test_each_handoff_completes_or_fails_exactly_once_by_its_deadline_under_random_link_faults(
+    faults: Faults, seed: int, data: st.DataObject
+) -> None:
     world = World(SMALL, faults, seed)
     random = world.random
     blocks = list(range(SMALL.blocks))
@@ -288,7 +290,7 @@ def test_handoffs_have_priority_over_store_reads_and_store_reads_over_migrations
     assert ended == list(TrafficClass)
 
 
-def test_migration_progresses_however_many_hand_offs_there_are() -> None:
+def test_background_block_migration_is_not_starved_by_continuous_handoffs() -> None:
     """Though what may be on its way over all links is as little as one frame, and hand-offs always wait for it."""
     world = World(replace(LAYOUT, layers=2, blocks=4), Faults(), credit=Credit(1))
     migration, _ = world.open(1, [0, 1], 4, 1e9, TrafficClass.BACKGROUND)

@@ -393,7 +393,7 @@ def test_slow_migrations_pause_a_stream_for_less_than_a_load_balancers_idle_time
 
 
 @pytest.mark.parametrize("fault", ["dead", "failing"])
-def test_failover_waits_briefly_for_an_instance(simulate, fault):
+def test_failover_waits_for_a_briefly_unavailable_decode_instance_to_recover(simulate, fault):
     async def scenario(world):
         for engine in world.engines.values():
             engine.features += ", proof"
@@ -426,7 +426,7 @@ def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate, i
     simulate(scenario)
 
 
-def test_failover_skips_the_instances_that_refuse_it(simulate):
+def test_failover_skips_instances_that_refuse_to_resume_the_stream(simulate):
     async def scenario(world):
         running = await start_long_requests(world, 1)
         *refusing, matching, source = sorted((world.engines[name] for name in names), key=lambda each: each.running)

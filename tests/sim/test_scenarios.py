@@ -13,7 +13,9 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=[path.stem for path in SCENARIOS])
-def test_scenario_matches_its_recorded_output(path: Path, request: pytest.FixtureRequest) -> None:
+def test_scripted_simulation_violates_no_invariant_and_matches_its_golden_trace(
+    path: Path, request: pytest.FixtureRequest
+) -> None:
     scenario = Scenario.read(path)
     story = story_of(scenario)
     assert not [line for line in story if line.startswith("VIOLATED")]

@@ -37,7 +37,7 @@ def test_layout_mismatch_names_the_layer_that_differs():
     ("packing", "extra", "fields"),
     [("plain", "", []), ("amx", "", ["--block-size"]), ("plain", ", --attention-backend ROCM_ATTN", ["--block-size", "dtype"])],
 )
-def test_only_known_page_formats_are_resharded(packing, extra, fields):
+def test_handoff_between_different_shardings_is_allowed_only_for_known_kv_page_formats(packing, extra, fields):
     placements = ("32 tokens a block", "64 tokens a block, heads 0 to 3 of 8, layers 0 to 1 of 4")
     ours, theirs = (Fingerprint("m", "1", f"float16, vLLM's, {packing}, {each}{extra}") for each in placements)
     assert [found.field for found in find_handoff_differences(ours, theirs)] == fields

@@ -284,7 +284,7 @@ def test_destination_ranks_spread_over_the_source_ranks_that_replicate_their_kv_
         ([replace(BASE, heads=4), replace(BASE, heads=5)], "heads: 4 here, 5 there"),
     ],
 )
-def test_ranks_that_do_not_add_up_to_the_model_are_refused(sources: list[Layout], why: str) -> None:
+def test_source_ranks_whose_kv_shards_do_not_add_up_to_the_whole_model_are_refused(sources: list[Layout], why: str) -> None:
     with pytest.raises(LayoutMismatchError) as caught:
         source_ranks(replace(BASE, heads=4), sources)
     assert caught.value.why == why
@@ -320,7 +320,7 @@ def test_range_that_is_contiguous_on_both_sides_is_one_copy(
     assert runs(replace(BASE, order=src), replace(BASE, order=dst), blocks) == number
 
 
-def test_copies_between_unequal_shards_are_as_long_as_possible() -> None:
+def test_plan_between_different_shardings_merges_contiguous_bytes_into_the_fewest_copies() -> None:
     narrow = ranks_of(BASE, 2)[1]
     wide = replace(BASE, heads=4)
     assert runs(narrow, wide, APART) == 4 * 2 * 3 * 4  # a run a token

@@ -24,7 +24,7 @@ PROMPTS = st.tuples(
 
 
 @given(st.lists(PROMPTS, max_size=4))
-def test_keys_do_not_depend_on_earlier_prompts(prompts):
+def test_memoized_prompt_hashing_gives_the_same_block_keys_as_hashing_from_scratch(prompts):
     with mock.patch.object(prompt_keys, "_MAX_CHUNK_TOKENS", 4):
         for prompt in prompts * 2:
             assert hash_prompt(*prompt) == block_keys(*prompt)

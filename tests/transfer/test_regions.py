@@ -108,7 +108,7 @@ def test_registering_more_than_the_maximum_number_of_regions_is_refused(regions:
         regions.register(memory)
 
 
-def test_regions_that_a_peer_describes_are_validated(arena: SharedArena, file: int) -> None:
+def test_peer_memory_regions_that_do_not_match_their_file_descriptors_are_refused(arena: SharedArena, file: int) -> None:
     def told(size: int, kind: RegionKind = RegionKind.MEMFD) -> list[RegionInfo]:
         return [RegionInfo(size, kind, 0, True)]
 

@@ -65,7 +65,7 @@ def test_grant_completes_with_its_last_shard(rig, path, dims, layers):
 
 
 @pytest.mark.parametrize("tp_size", [1, 2, 4])
-def test_overlapping_writers_fail_the_grant(rig, path, tp_size):
+def test_grant_fails_if_two_senders_write_overlapping_kv_shards(rig, path, tp_size):
     target = rig.target(make_layout(UNIFORM))
     grant = target.gate.open(NUM_TOKENS)
     for size in (2, tp_size):

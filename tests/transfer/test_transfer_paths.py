@@ -271,7 +271,7 @@ def test_a_small_hand_off_does_not_wait_for_a_large_one(rig: Rig, path: Path) ->
     assert order.index(small.grant.grant) <= most < order.count(large.grant.grant)
 
 
-def test_report_has_the_peers_sizes_and_path(rig: Rig, path: Path) -> None:
+def test_handoff_report_has_the_source_target_transport_byte_count_and_duration(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(40, cached=16)
@@ -342,7 +342,7 @@ def test_large_page_range_is_split_into_frames_within_the_size_limit(
 # Ends
 
 
-def test_pages_that_were_never_announced_fail_the_hand_off(rig: Rig, path: Path) -> None:
+def test_finishing_a_handoff_before_all_its_pages_are_marked_ready_fails_both_sides(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)

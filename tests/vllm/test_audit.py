@@ -131,7 +131,7 @@ def check_compared_exactly(report):
             assert not row["coverage"]["not_compared"], row
 
 
-async def test_verify_passes_and_cleans_up(fleet):
+async def test_verify_command_passes_on_a_healthy_fleet_and_leaves_no_test_kv_in_the_object_store(fleet):
     report = check_passes(fleet.url, (*CHECKS, "disk", "object"))
     assert not list_objects(fleet)
     check_compared_exactly(report)
@@ -164,7 +164,7 @@ async def test_verify_locates_wrong_kv_in_the_store(fleet, fault, place):
 
 
 @pytest.mark.parametrize("tier", ["memory", "disk", "peer", "object"])
-async def test_verify_finds_flipped_bits_from_each_tier(fleet, tier, run_seed):
+async def test_verify_command_locates_a_flipped_bit_in_kv_loaded_from_each_storage_tier(fleet, tier, run_seed):
     random = Random(f"{run_seed} {tier}")
     layer = f"model.layers.{random.randrange(2)}.self_attn.attn"
     rank = random.randrange(2)
@@ -173,7 +173,7 @@ async def test_verify_finds_flipped_bits_from_each_tier(fleet, tier, run_seed):
         assert find_faults(fleet.url, tier) == {("prefill-0", rank, layer, block, "store")}
 
 
-async def test_continuous_audit_evicts_what_has_a_valid_checksum(fleet):
+async def test_continuous_audit_evicts_stored_kv_that_was_corrupted_before_it_was_checksummed(fleet):
     [prompt] = make_prompts("corrupt", 1, 100)
     async with planting(fleet.prefill, "foreign", position=1, rank=1, when="computed"):
         await fleet.prefill.complete(prompt, max_tokens=1)
@@ -234,18 +234,18 @@ async def beside_nixl(tmp_path_factory):
             yield started
 
 
-async def test_verify_passes_beside_nixl(beside_nixl):
+async def test_verify_command_passes_when_vllms_nixl_connector_does_the_handoffs(beside_nixl):
     check_passes(beside_nixl.url, (*CHECKS, "object"))
     assert not list_objects(beside_nixl)
     assert await beside_nixl.decode.read_metric("nixl_bytes_transferred_count")
 
 
-async def test_verify_locates_a_zeroed_recurrent_state_beside_nixl(beside_nixl):
+async def test_verify_command_locates_a_zeroed_recurrent_state_handed_off_by_the_nixl_connector(beside_nixl):
     async with planting(beside_nixl.decode, "state", "model.layers.2.mixer"):
         assert find_faults(beside_nixl.url, "hand-off") == {("decode-0", 0, "model.layers.2.mixer", 0, "hand-off")}
 
 
-async def test_verify_finds_a_token_that_is_applied_twice_beside_nixl(beside_nixl):
+async def test_verify_command_detects_a_recurrent_state_loaded_one_token_too_far_with_the_nixl_connector(beside_nixl):
     """NIXL shortens the prompt after kvferry's lookup. If kvferry misses that, it loads the state of a token too many."""
     (beside_nixl.folder / "unfix").touch()
     try:
@@ -284,12 +284,12 @@ async def speculating(tmp_path_factory):
         yield started
 
 
-async def test_verify_passes_on_a_hybrid_under_speculation(speculating):
+async def test_verify_command_passes_on_a_hybrid_model_with_speculative_decoding(speculating):
     check_compared_exactly(check_passes(speculating.url, ("hand-off", "speed", "load")))
 
 
 @pytest.mark.parametrize("state", [0, 1], ids=["convolution", "delta rule"])
-async def test_damaged_state_is_found_under_speculation(speculating, state):
+async def test_audit_locates_a_corrupt_recurrent_state_under_speculative_decoding(speculating, state):
     layer = "model.layers.2.linear_attn"
     async with planting(speculating.decode, "state bit", layer, position=state):
         answer = audit(speculating.url, PAIR, make_prompts(state, 1, 40)[0])

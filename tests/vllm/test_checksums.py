@@ -108,7 +108,7 @@ async def test_kv_checksum_catches_a_flipped_bit(fleet):
     assert fleet.target.log.read_text().count("KV checksum mismatch") == 2
 
 
-async def test_decode_instance_without_checksums_uses_the_handoff(fleet):
+async def test_decode_instance_with_checksums_off_accepts_kv_from_a_prefill_instance_with_checksums_on(fleet):
     [prompt] = make_prompts("prefill only", 1, 70)
     async with fleet.unchecked.counts(received=1, lost=0):
         tokens = await hand_off_concurrently(fleet.source, fleet.unchecked, prompt, "prefill only")

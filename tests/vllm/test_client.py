@@ -19,7 +19,7 @@ PROMPT = list(range(10, 50))
 
 
 @pytest.mark.vllm_ci
-def test_transformers_example_runs_on_the_engines_release():
+def test_transformers_prefix_cache_example_runs_in_vllms_python_environment():
     ran = subprocess.run([PYTHON, ROOT / "examples/transformers_prefix_cache.py"], capture_output=True, text=True, check=False)
     assert ran.stdout.endswith("64 of 95 tokens were cached\n"), ran.stderr
 

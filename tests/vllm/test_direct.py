@@ -131,7 +131,7 @@ async def test_handoff_over_nixl_gives_the_expected_tokens(pair, model):
 
 @pytest.mark.skipif(not HAS_CHECKSUMS, reason="this vLLM has no enable_kv_checksum")
 @pytest.mark.parametrize("is_corrupt", [False, True])
-async def test_checksums_verify_a_concurrent_handoff(pair, model, is_corrupt):
+async def test_checksums_detect_corrupt_kv_when_prefill_and_decode_are_dispatched_concurrently(pair, model, is_corrupt):
     contact, prompt = make_prompts(f"checksums {is_corrupt}", 2, 40)
     known = await pair.compute(contact)  # These have the checksums of another prompt.
     await pair.decode.ask(contact, 1, known)

@@ -42,7 +42,9 @@ def list_paths(instance):
     ],
 )
 @pytest.mark.healthy_fleet
-async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_model, prefill_flags, decode_flags):
+async def test_nixl_handoffs_in_both_directions_give_the_same_tokens_as_hf_transformers(
+    deployment, tmp_path, make_model, prefill_flags, decode_flags
+):
     model = make_model(tmp_path)
     pair = await deployment.start_pair(model, prefill_flags, decode_flags)
     await check_both_directions(deployment, model, *pair)

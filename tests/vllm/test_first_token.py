@@ -89,7 +89,7 @@ async def test_decode_uses_the_first_token_from_prefill_without_kvferrys_router(
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_equals_that_of_a_single_engine(fleet, name):
+async def test_disaggregated_response_stream_equals_that_of_a_single_engine(fleet, name):
     path, body = CASES[name]
     outcome = OTHER_OUTCOMES.get(name, "prefill")
     async with expecting_outcomes(fleet.decode, **({outcome: 1} if outcome else {})):

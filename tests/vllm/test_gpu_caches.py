@@ -257,7 +257,7 @@ async def use_store(socket_dir, engine):
         yield started, [(None, memory) for memory in memories]
 
 
-def test_transferred_blocks_are_those_that_vllm_allocates(allocated):
+def test_handoff_selects_the_allocated_blocks_of_each_transferred_cache_group_and_skips_placeholders(allocated):
     for config, engine in allocated.items():
         for length, tables in engine.tables.items():
             for group, table, blocks in zip(engine.groups.members, tables, engine.groups.blocks(tables, length), strict=True):

@@ -83,7 +83,7 @@ async def test_prompt_logprobs_use_no_external_kv(pair):
     await prefill.wait_until_free()
 
 
-async def test_reloaded_weights_get_neither_old_blocks_nor_an_old_peers_kv(pair, tmp_path):
+async def test_weight_reload_prevents_store_hits_on_old_kv_and_handoffs_to_a_peer_with_the_old_weights(pair, tmp_path):
     _, old, prefill, decode = pair
     new = tiny_llama(tmp_path, 1, head_dim=32)
     prompts = make_prompts("reload", 3)

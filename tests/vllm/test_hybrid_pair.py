@@ -89,7 +89,7 @@ async def test_filtered_metrics_endpoint_is_small_and_has_every_metric_that_the_
 
 @pytest.mark.vllm_ci
 @pytest.mark.healthy_fleet
-async def test_prompts_are_handed_off_and_stored(pair):
+async def test_hybrid_model_gives_correct_tokens_after_a_handoff_and_after_a_store_hit(pair):
     prompts = [make_prompts(length, 1, length)[0] for length in (65, 140)]
     expected = [expected_tokens(pair.model, [prompt])[0] for prompt in prompts]
     async with pair.decode.counts(received=2, lost=0):
@@ -131,7 +131,7 @@ async def test_audit_compares_a_migrated_recurrent_state_with_its_source(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_streams_of_agents_resume_after_two_connection_cuts(pair):
+async def test_tool_call_json_schema_and_seeded_streams_resume_after_two_connection_cuts(pair):
     names = "tools on /v1/messages", "tools on /v1/responses", "schema", "seed"
     async with cutting(pair.prefill.url, pair.decode.url) as (router, cutter):
         results = await asyncio.gather(*(check_cuts(router.url, cutter, CASES[name], [(6, 2)]) for name in names))
@@ -243,7 +243,7 @@ async def test_stream_resumes_after_a_connection_cut_at_any_event(pair, name):
 
 
 @pytest.mark.vllm_ci
-async def test_stream_resumes_without_the_plugin(pair):
+async def test_cut_stream_resumes_without_kvferrys_vllm_plugin(pair):
     body = {**GREEDY, **PROMPTS[TEXT], "max_tokens": 12}
     cutter = Cutter(pair.decode.url, cuts=[4])
     await pair.prefill.post(TEXT, **body)  # Both responses then report the same cache hits.

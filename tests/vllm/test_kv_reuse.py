@@ -148,7 +148,7 @@ async def test_decode_recomputes_if_only_one_instance_of_the_pair_has_updated_it
         assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new if first == "decode" else fleet.old, prompts)
 
 
-async def test_equal_update_counts_do_not_imply_equal_weights(fleet):
+async def test_handoff_is_refused_between_engines_that_were_each_updated_once_to_different_weights(fleet):
     prompts = make_prompts("counts")
     await fleet.prefill.stream_weights(fleet.old)
     await fleet.decode.stream_weights(fleet.new)

@@ -37,7 +37,9 @@ async def deployment(tmp_path_factory):
     ],
 )
 @pytest.mark.healthy_fleet
-async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_model, prefill_flags, decode_flags):
+async def test_handoffs_in_both_directions_give_the_same_tokens_as_hf_transformers(
+    deployment, tmp_path, make_model, prefill_flags, decode_flags
+):
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
 

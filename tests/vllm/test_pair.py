@@ -40,7 +40,7 @@ async def skip_unless_prompts_are_split(engines: Pair) -> None:
         pytest.skip("split prefill needs a CPU and the V1 model runner")
 
 
-async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
+async def test_disaggregated_requests_give_the_same_tokens_as_a_single_engine(engines: Pair) -> None:
     asked = prompts(50, seed=1)
     single = await asyncio.gather(*(engines.prefill.ask(tokens, 12) for tokens in asked))
     engines.prefill.forget()

@@ -145,7 +145,7 @@ async def expect_handoffs(fleet, count):
 
 
 @pytest.mark.parametrize("name", CORPUS)
-async def test_router_answers_as_a_plain_server(fleet, name):
+async def test_router_responses_equal_those_of_a_standalone_vllm_server(fleet, name):
     async with expect_handoffs(fleet, CORPUS[name].handoffs):
         await asyncio.to_thread(CORPUS[name].compare, fleet.plain, fleet.router)
 

@@ -154,7 +154,7 @@ async def test_llm_d_and_production_stack_examples_give_vllm_the_same_flags():
 @pytest.mark.parametrize(
     ("path", "fields"), [(COMPLETIONS, {}), (COMPLETIONS, STREAM), (CHAT, {}), (CHAT, STREAM), (MESSAGES, {})]
 )
-async def test_kv_is_handed_off(pair, request, send, path, fields):
+async def test_kv_is_handed_off_for_requests_in_the_format_of_third_party_proxies(pair, request, send, path, fields):
     await check(pair, send, path, make_request(path, request.node.name, **fields), received=1, lost=0)
 
 

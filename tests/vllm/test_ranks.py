@@ -56,7 +56,9 @@ def prompts(count: int, seed: int) -> list[list[int]]:
     return [[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(1, 600))] for _ in range(count)]
 
 
-async def test_tokens_are_those_of_a_single_engine(engines: tuple[Pair, dict[str, Daemon]]) -> None:
+async def test_handoff_between_multi_rank_engines_gives_the_same_tokens_as_a_single_engine(
+    engines: tuple[Pair, dict[str, Daemon]],
+) -> None:
     pair, daemons = engines
     asked = prompts(20, seed=1)
     single = [(await pair.prefill.ask(tokens, 12)).tokens for tokens in asked]

@@ -44,7 +44,7 @@ def check_dashboard(router, instances, num_prompts, *, has_store):
         ui.check_layout()
 
 
-async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, monkeypatch):
+async def test_readme_deployment_hands_off_kv_shows_it_in_the_dashboard_and_passes_the_verify_command(tmp_path, monkeypatch):
     monkeypatch.setenv("KVFERRY_AUDIT_KEY", "a secret of routers and engines")
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     directory = f"127.0.0.1:{free_port()}"
@@ -65,7 +65,7 @@ async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, mo
         await asyncio.to_thread(check_passes, str(router.http.base_url).rstrip("/"), ("hand-off", "speed", "load"))
 
 
-async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch):
+async def test_readme_recipe_adds_the_kv_store_and_dashboard_to_instances_that_use_the_nixl_connector(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     directory = f"127.0.0.1:{free_port()}"

@@ -58,7 +58,9 @@ async def stock_router(prefill: str, decode: str, log: Path) -> AsyncIterator[ht
 
 
 @pytest.mark.parametrize("connector", ["kvferry", "nixl"])
-async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_through_the_router_give_the_same_tokens_as_a_single_server(
+    connector: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """And so they are behind vLLM's own router, which drives this connector as it does NIXL's."""
     draw = random.Random(1)
     prompts, others = ([[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(1, 600))] for _ in range(50)] for _ in range(2))

@@ -171,7 +171,7 @@ async def router(fleet):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_cached_tokens_are_those_of_the_prefill_instance(fleet, stream):
+async def test_response_usage_reports_the_cached_token_count_of_the_prefill_instance(fleet, stream):
     [prefix] = make_prompts(1 + stream, 1, 320)
     cached = []
     async with start_router([fleet.p1, fleet.p2], [fleet.d]) as router, fleet.d.counts(received=10, lost=0):
@@ -246,7 +246,7 @@ async def test_chat_requests_are_disaggregated_on_every_chat_endpoint(fleet, rou
         ("/v1/embeddings", {"input": "The fox"}, 404),
     ],
 )
-async def test_responses_equal_those_of_the_engine(fleet, router, path, body, status):
+async def test_router_returns_the_same_status_and_body_as_a_direct_request_to_the_engine(fleet, router, path, body, status):
     routed, direct = [await server.http.post(path, json={"model": "tiny", **body}) for server in (router, fleet.d)]
     assert (routed.status_code, routed.json()) == (status, direct.json())
     await fleet.p1.reset_prefix_cache()  # Fails if the KV of a refused request is still held.

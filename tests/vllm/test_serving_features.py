@@ -110,7 +110,7 @@ async def test_next_turn_hits_the_stored_kv_of_a_response_and_queued_requests_re
 
 
 @pytest.mark.healthy_fleet
-async def test_store_works_beside_nixl_in_either_order(tmp_path, monkeypatch):
+async def test_kv_store_hits_whether_it_is_listed_before_or_after_nixl_in_the_multi_connector(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     documented = re.search(r'(?s)```json\n(\{"kv_connector": "MultiConnector".*?)```', (ROOT / "docs/start/vllm.md").read_text())[
         1

@@ -42,7 +42,7 @@ def publish_from_trainer(instances, checkpoint):
         exec(code, {"httpx": httpx, "trainer": trainer, "model": model, "engines": engines, "step": 300})  # noqa: S102
 
 
-async def test_pair_hands_off_after_each_documented_update(tmp_path, monkeypatch):
+async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     reload, load, unload, set_version = read_blocks(PAGE, "sh")
     prompts = make_prompts("weights guide", count=1)

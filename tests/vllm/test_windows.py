@@ -34,7 +34,7 @@ async def engines(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
         yield both
 
 
-async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
+async def test_handoff_of_sliding_window_kv_gives_the_same_tokens_as_a_single_engine(engines: Pair) -> None:
     draw = random.Random(1)
     lengths = [
         1,
@@ -85,7 +85,7 @@ async def test_prompts_whose_kv_never_arrives_are_recomputed_in_sequence(engines
     await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
 
-async def test_pages_are_transferred_during_prefill(engines: Pair) -> None:
+async def test_sliding_window_kv_sent_during_prefill_gives_the_same_tokens_as_a_single_engine(engines: Pair) -> None:
     draw = random.Random(2)
     known, *asked = [[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(2, 900))] for _ in range(21)]
     split, single = await engines.early_and_single(known, asked)
@@ -93,7 +93,7 @@ async def test_pages_are_transferred_during_prefill(engines: Pair) -> None:
     await eventually(engines.all_free, "free")
 
 
-async def test_only_uncached_blocks_are_transferred(engines: Pair) -> None:
+async def test_handoff_of_a_sliding_window_model_skips_blocks_that_decode_has_cached(engines: Pair) -> None:
     draw = random.Random(3)
     whole = [draw.randrange(VOCAB_SIZE) for _ in range(500)]
     engines.decode.forget()

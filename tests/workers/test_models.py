@@ -227,7 +227,7 @@ def test_old_and_new_rope_config_formats_are_read_alike() -> None:
     assert models.rope_of({"rope_theta": 1e4, "rope_scaling": None}) == '{"rope_theta":10000.0,"rope_type":"default"}'
 
 
-def test_changing_any_tensor_changes_the_revision(tiny_directory: Path, tmp_path: Path) -> None:
+def test_changing_any_weight_tensor_changes_the_revision_in_the_model_fingerprint(tiny_directory: Path, tmp_path: Path) -> None:
     """Stands for a fine-tuning that leaves all but one tensor frozen: a small step of each weight of that tensor."""
     original: Any = AutoModelForCausalLM.from_pretrained(tiny_directory, local_files_only=True)
     for i, (name, parameter) in enumerate(original.named_parameters()):
@@ -363,7 +363,7 @@ def test_missing_or_damaged_weights_are_refused(tiny_directory: Path) -> None:
     refused(tiny_directory, "no model.safetensors", "safetensors only")
 
 
-def test_missing_shard_is_named(sharded: Path) -> None:
+def test_error_for_a_missing_safetensors_shard_names_the_file(sharded: Path) -> None:
     shard = sorted(sharded.glob("*.safetensors"))[1]
     shard.unlink()
     refused(sharded, f"{shard.name} is missing")

@@ -126,7 +126,7 @@ async def test_later_announcement_replaces_the_nodes_entry_and_renews_its_expiry
     assert await fresh.directory.nodes() == (A,)
 
 
-async def test_entry_expires_unless_it_is_announced_again(fresh: Opened) -> None:
+async def test_node_and_its_blocks_expire_from_the_directory_unless_it_announces_itself_again(fresh: Opened) -> None:
     await fresh.directory.announce(A, 0.3)
     await fresh.directory.announce(B, 60)
     await fresh.directory.report(InventoryReport(A.address, tuple(CHAIN)))
@@ -137,7 +137,7 @@ async def test_entry_expires_unless_it_is_announced_again(fresh: Opened) -> None
     assert await fresh.directory.locate(CHAIN) == ()
 
 
-async def test_incarnations_of_a_node_are_listed_separately(fresh: Opened) -> None:
+async def test_old_and_new_process_of_a_restarted_node_have_separate_directory_entries(fresh: Opened) -> None:
     directory = fresh.directory
     await directory.announce(A2, 60)
     await directory.announce(A, 60)
@@ -162,7 +162,7 @@ async def test_node_with_the_longest_prefix_is_located_first(fresh: Opened) -> N
     assert await fresh.directory.locate([]) == ()
 
 
-async def test_blocks_of_an_unlisted_node_are_not_kept(fresh: Opened) -> None:
+async def test_directory_ignores_blocks_reported_by_an_unregistered_node(fresh: Opened) -> None:
     assert await fresh.directory.report(InventoryReport(A.address, tuple(CHAIN))) == InventoryDigest(0, 0)
     await fresh.directory.announce(A, 60)
     assert await fresh.directory.locate(CHAIN) == ()
@@ -232,7 +232,9 @@ async def reclaim_orphans(fresh: Opened) -> None:
 
 
 @in_redis
-async def test_a_listing_reads_only_the_nodes_that_have_changed(fresh: Opened, kind: str, rigs: Callable[[str], Rig]) -> None:
+async def test_listing_nodes_again_fetches_only_the_changed_entries_from_redis(
+    fresh: Opened, kind: str, rigs: Callable[[str], Rig]
+) -> None:
     nodes = [node(f"n{index:03}") for index in range(150)]
     for each in nodes:
         await fresh.other.announce(each, 600)
@@ -247,7 +249,7 @@ async def test_a_listing_reads_only_the_nodes_that_have_changed(fresh: Opened, k
 
 
 @in_redis
-async def test_announcements_share_a_round_trip_but_are_cancelled_separately(
+async def test_concurrent_node_announcements_share_a_round_trip_but_can_be_cancelled_separately(
     fresh: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = AsyncMock(wraps=fresh.other._link.run)

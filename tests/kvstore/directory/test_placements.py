@@ -108,7 +108,7 @@ def test_full_directory_still_accepts_removals(monkeypatch: pytest.MonkeyPatch) 
     assert placements.locate(KEYS) == (Replica(NODES[0], 3),)
 
 
-async def test_only_listed_nodes_are_located() -> None:
+async def test_prefix_lookup_omits_unregistered_expired_and_withdrawn_nodes() -> None:
     clock = ManualClock()
     directory = EmbeddedDirectory(clock)
     one = node("a")

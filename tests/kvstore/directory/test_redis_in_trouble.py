@@ -251,7 +251,9 @@ async def test_blocks_of_dead_nodes_are_removed_and_their_memory_is_freed(
     assert await cluster.knows()
 
 
-async def test_full_redis_keeps_nodes_listed_and_drops_placements(stack: ExitStack, tmp_path: Path) -> None:
+async def test_redis_at_its_memory_limit_still_registers_nodes_but_not_new_block_locations(
+    stack: ExitStack, tmp_path: Path
+) -> None:
     rig = SingleRig(tmp_path, stack)
     (server,) = rig.data
     directory = RedisDirectory(f"{rig.url}?socket_timeout=30")

@@ -246,7 +246,7 @@ def test_an_index_loaded_in_chunks_behaves_like_a_dict(seed: int, monkeypatch: p
 
 
 @given(records, st.data())
-def test_records_round_trip_and_damaged_ones_are_skipped(written: list[Record], data: st.DataObject) -> None:
+def test_disk_index_records_round_trip_and_corrupt_ones_are_skipped(written: list[Record], data: st.DataObject) -> None:
     packed = bytearray(8 * RECORD_BYTES)
     for record in written:
         packed[record.slot * RECORD_BYTES : (record.slot + 1) * RECORD_BYTES] = record.packed()

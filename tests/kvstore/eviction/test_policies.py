@@ -33,7 +33,7 @@ def spell(blocks):
 
 
 @each_policy
-def test_equal_chains_are_evicted_oldest_first_and_from_their_end(create):
+def test_equally_used_prompts_are_evicted_oldest_first_starting_from_their_last_block(create):
     policy = create()
     for now, letters in enumerate(("abc", "def", "ghi")):
         release(policy, letters, now)
@@ -66,7 +66,7 @@ def test_ttl_expires_each_block_when_its_time_is_up():
     assert policy.next_expiry() is None
 
 
-def test_gdsf_keeps_used_and_deep_blocks_until_the_clock_passes_their_priority():
+def test_gdsf_keeps_often_used_and_costly_blocks_longer_but_eventually_evicts_them():
     policy = Gdsf(30_000)  # Each block costs 1 more than its parent.
     release(policy, "u", uses=3)
     release(policy, "ab")
@@ -77,7 +77,7 @@ def test_gdsf_keeps_used_and_deep_blocks_until_the_clock_passes_their_priority()
     assert spell(evicted + policy.evict(3)) == "1ba2345u6"
 
 
-def test_gdsf_keeps_a_parent_that_is_released_later_for_its_most_valuable_child():
+def test_gdsf_evicts_a_parent_block_after_all_its_children_even_if_it_became_evictable_last():
     policy = Gdsf(16)
     [parent] = release(policy, "p")
     policy.remove([parent])
@@ -99,7 +99,7 @@ def test_gdsf_state_stays_bounded():
     assert len(policy._heap) < 100
 
 
-def test_s3fifo_evicts_new_blocks_before_older_used_ones_only_beyond_half_the_pool():
+def test_s3fifo_evicts_never_reused_blocks_first_only_while_they_fill_over_half_of_the_pool():
     policy = S3Fifo(4)
     release(policy, "u", uses=1)
     release(policy, "abcd")
@@ -107,7 +107,7 @@ def test_s3fifo_evicts_new_blocks_before_older_used_ones_only_beyond_half_the_po
     assert spell(policy.evict(5)) == "dcuba"
 
 
-def test_s3fifo_gives_a_block_one_pass_per_use():
+def test_s3fifo_keeps_a_block_longer_the_more_often_it_was_used():
     policy = S3Fifo(8)
     for letter, uses in (("a", 3), ("b", 2), ("c", 1)):
         release(policy, letter, uses=uses)
@@ -122,7 +122,7 @@ def test_s3fifo_promotes_a_recently_evicted_block_and_its_parent(others, uses):
     assert [block.uses for block in release(policy, "pa")] == [uses, uses]
 
 
-def test_adaptive_evicts_an_old_prefix_right_after_its_last_branch():
+def test_adaptive_policy_evicts_a_shared_prefix_right_after_the_last_prompt_that_extends_it():
     policy = Adaptive(16)
     prefix = release(policy, "abc", 1)
     release(policy, "de", 2, after=prefix[0])
@@ -132,7 +132,7 @@ def test_adaptive_evicts_an_old_prefix_right_after_its_last_branch():
     assert spell(policy.evict(9)) == "cbedxgfay"
 
 
-def test_adaptive_evicts_keys_that_form_a_cycle():
+def test_adaptive_policy_evicts_blocks_whose_parent_links_form_a_cycle():
     policy = Adaptive(16)
     first, _, last = release(Lru(), "abc")
     release(policy, "a", 1, after=last)
@@ -140,7 +140,7 @@ def test_adaptive_evicts_keys_that_form_a_cycle():
     assert [len(policy.evict(2)) for _ in range(3)] == [2, 1, 0]
 
 
-def test_adaptive_separates_the_chains_of_one_release():
+def test_adaptive_policy_evicts_unrelated_prompts_separately_even_if_they_were_cached_together():
     policy = Adaptive(16)
     [parent] = release(policy, "p", 1)
     blocks = release(Lru(), "ab") + release(Lru(), "cd", after=parent)

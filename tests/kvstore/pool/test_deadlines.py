@@ -19,7 +19,9 @@ steps = st.lists(
 
 
 @given(steps)
-def test_due_keys_are_returned_in_order_however_often_others_are_renewed(steps: list[tuple[str, str, int]]) -> None:
+def test_deadline_queue_returns_expired_keys_in_deadline_order_after_any_renewals_and_removals(
+    steps: list[tuple[str, str, int]],
+) -> None:
     deadlines: Deadlines[str] = Deadlines()
     model: dict[str, int] = {}
     now = 0

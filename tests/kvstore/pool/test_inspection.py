@@ -25,7 +25,7 @@ def store(pool, tokens, now=0.0):
 
 @settings(max_examples=50)
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from("ab"), st.sampled_from((0, 1, 7))), min_size=1, max_size=32))
-def test_block_map_cells_summarize_their_slots(slots):
+def test_each_block_map_cell_reports_the_occupancy_state_tenant_and_age_of_its_blocks(slots):
     def describe(sample):
         states, tenants, values = zip(*sample, strict=True)
         return Columns(states, tenants, values, values)

@@ -67,7 +67,7 @@ def replay(seed, eviction, *, takes_over_leases):
 
 
 @pytest.mark.parametrize("eviction", [Eviction.S3FIFO, Eviction.ADAPTIVE])
-def test_segment_shortcuts_do_not_change_the_results(eviction, run_seed, request):
+def test_long_prefix_fast_paths_give_the_same_results_as_block_by_block_lookup(eviction, run_seed, request):
     seed = f"{run_seed} {request.node.name}"
     with mock.patch.object(prefixes, "_SEGMENT_BLOCKS", 3):
         fast = replay(seed, eviction, takes_over_leases=True)

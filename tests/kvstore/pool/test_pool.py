@@ -58,7 +58,7 @@ def test_cached_prefix_is_shared_and_leased_until_the_last_reader_leaves() -> No
     pool.check_invariants()
 
 
-def test_cached_blocks_are_taken_last_and_least_recently_used_first() -> None:
+def test_allocation_uses_empty_blocks_first_and_then_evicts_cached_blocks_in_lru_order() -> None:
     pool = BlockPool(4)
     for owner, name in ((A, "p"), (B, "q")):
         pool.seal(owner, pool.acquire(owner, [], 1, None, 0).blocks, chain(name, 1))
@@ -366,7 +366,7 @@ def test_hard_pins_hold_until_removed_and_may_take_at_most_half_of_the_pool() ->
     pool.check_invariants()
 
 
-def test_hard_pinned_blocks_count_as_free_but_not_as_available() -> None:
+def test_hard_pinned_blocks_are_reported_as_free_but_excluded_from_allocatable_capacity() -> None:
     pool = BlockPool(6)
     pool.seal(A, pool.acquire(A, [], 3, None, 0).blocks, chain("abc", 3))
     pool.release(A)

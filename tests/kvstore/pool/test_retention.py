@@ -92,7 +92,7 @@ STEPS = st.tuples(st.text("ab", min_size=1, max_size=5), st.sampled_from([0, 0, 
 
 @settings(max_examples=60)
 @given(st.sampled_from(Eviction), st.lists(STEPS, max_size=30))
-def test_no_block_outlives_its_parent(eviction, steps):
+def test_cached_block_always_has_a_cached_parent_after_any_retention_pinning_and_eviction(eviction, steps):
     pool = BlockPool(14, policy_of(eviction, 14, ttl=5.0), {"b": 6})
     for now, (text, seconds, action) in enumerate(steps):
         if action == "r":

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 22), marks=pytest.mark.extended)])
 @pytest.mark.parametrize("eviction", Eviction)
-def test_native_and_python_tables_behave_alike(eviction, seeds, monkeypatch):
+def test_native_and_python_block_pools_give_the_same_results_for_random_operations(eviction, seeds, monkeypatch):
     """GDSF can differ for other seeds: only in Python does a deleted key keep the priority of its children."""
     for seed in seeds:
         native = Operations(seed, eviction)

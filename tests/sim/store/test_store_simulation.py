@@ -55,7 +55,7 @@ def test_store_simulation_finds_an_injected_bug(name):
 
 
 @pytest.mark.slow
-def test_known_seeds_pass_and_replay_exactly():
+def test_store_simulation_passes_its_regression_seeds_and_replays_them_exactly():
     traces = simulate("--seed", "8", *map(str, REGRESSION_SEEDS)).stdout.splitlines()
     assert traces[-1].startswith("0 of the seeds")
     *replayed, _ = simulate("--seed", "8", str(next(iter(REGRESSION_SEEDS)))).stdout.splitlines()

@@ -194,7 +194,7 @@ def test_fully_written_grant_survives_the_loss_of_its_sender_but_still_expires_a
     assert it.state() is GrantState.GONE
 
 
-def test_duplicate_pages_before_the_window_closed_fail_even_a_complete_grant() -> None:
+def test_late_report_of_pages_written_twice_fails_an_already_completed_grant() -> None:
     """News of an arrival may wait behind that which completed the grant."""
     it = Opened()
     it.arrive(WHOLE)
@@ -256,7 +256,7 @@ def test_a_grant_that_ends_during_checksum_verification_frees_its_blocks_at_once
     assert len(it.commands) == 5
 
 
-def test_repeated_checksums_change_nothing() -> None:
+def test_grant_completes_normally_if_the_sender_repeats_its_checksums() -> None:
     """The writer does so when a connection broke, since nobody tells it whether they had come."""
     it = verified()
     it.vouch(11, 12)
@@ -296,7 +296,9 @@ def test_repeated_batches_of_checksums_are_ignored(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(("first_block", "checksums"), [(0, (1,)), (2, (1, 2)), (1 << 63, (1,))])
-def test_checksums_for_blocks_that_are_not_checked_fail_the_grant(first_block: int, checksums: tuple[int, ...]) -> None:
+def test_grant_fails_if_the_sender_sends_checksums_for_blocks_not_selected_for_verification(
+    first_block: int, checksums: tuple[int, ...]
+) -> None:
     it = verified()
     failed, _ = it.table.vouched(it.grant.grant, EPOCH, PlacedChecksums(checksums, first_block), WRITER, 0.0)
     assert isinstance(failed, Failed)

@@ -391,7 +391,7 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("kind", [PAD, READ, 0, 77])
-    def test_invalid_entry_kind_ends_the_link(self, side: Side, make_raw: MakeRaw, kind: int) -> None:
+    def test_command_of_an_invalid_kind_closes_the_link(self, side: Side, make_raw: MakeRaw, kind: int) -> None:
         raw = make_raw()
         raw.say(command(kind, first=72, op=1, slices=1))
         ended(side, raw)
@@ -476,7 +476,9 @@ class TestRings:
         assert side.wait(EventKind.PEER_LOST, link=raw.served).window == 1
         still_works(side, honest)
 
-    def test_cancellation_applies_only_to_its_own_batch(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_cancelling_a_batch_does_not_cancel_another_that_shares_its_cancellation_slot(
+        self, side: Side, make_raw: MakeRaw
+    ) -> None:
         raw = make_raw()
         struct.pack_into("<Q", raw.ring, 512 + 8 * 2, 2)
         raw.write(1, [(0, INSIDE[0], 8)])

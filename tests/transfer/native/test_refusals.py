@@ -238,7 +238,7 @@ def connect_with(pair: Pair, memories: list[Any]) -> Any:
 
 
 class TestBounds:
-    def test_full_queue_returns_busy_and_later_has_room(self, make_pair: MakePair) -> None:
+    def test_link_with_a_full_send_queue_returns_busy_until_its_batches_complete(self, make_pair: MakePair) -> None:
         """A link queues up to 1024 batches. None completes, because the target is not serving yet."""
         pair = make_pair(serve=False)
         pair.target.open(1)
@@ -310,7 +310,7 @@ class TestWindows:
 
 
 class TestDeregister:
-    def test_deregistering_releases_the_memory(self, module: Any) -> None:
+    def test_deregistering_a_region_drops_the_endpoints_reference_to_its_buffer(self, module: Any) -> None:
         endpoint = module.Endpoint(0)
         memory = np.zeros(SIZE, dtype=np.uint8)
         gone = weakref.ref(memory)

@@ -89,7 +89,7 @@ def most_at_once(times: Iterator[float]) -> int:
     return max(Counter(int(time * 10) for time in times).values(), default=0)
 
 
-def test_each_pair_gets_one_link_and_no_pair_waits_for_another() -> None:
+def test_concurrent_handoffs_connect_once_per_sender_receiver_pair_and_all_pairs_connect_in_parallel() -> None:
     with closing(Network(Barrier(len(PAIRS)))) as network, ThreadPoolExecutor(2 * len(PAIRS)) as requests:
         begun = [requests.submit(network.open, pair, number) for number in (1, 2) for pair in PAIRS]
         for each in begun:

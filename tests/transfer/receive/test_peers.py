@@ -48,7 +48,7 @@ def serve(ends_meanwhile: bool) -> Peers:
     return peers
 
 
-def test_link_belongs_to_its_peer_until_it_ends() -> None:
+def test_peer_is_found_by_its_link_id_until_the_link_is_removed() -> None:
     peers = serve(ends_meanwhile=False)
     assert peers.find(5) == PEER
     assert peers.forget(5) == PEER

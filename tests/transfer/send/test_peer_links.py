@@ -99,7 +99,7 @@ class Slow(FakeTransport):
         return super().connect(endpoint, target, seconds)
 
 
-def test_connect_with_a_short_timeout_starts_no_backoff_for_others() -> None:
+def test_connect_that_exceeds_one_callers_short_timeout_does_not_make_other_callers_back_off() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=2, blocks=2)
     clock = ManualClock()
     chance = Random(1)

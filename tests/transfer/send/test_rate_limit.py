@@ -38,7 +38,7 @@ def test_rate_limiter_neither_allows_extra_bytes_after_idle_time_nor_counts_it_a
     assert 2 < limiter.throttled_seconds < 4.1
 
 
-def test_retried_send_reserves_its_rate_only_once():
+def test_retried_send_is_charged_to_the_rate_limiter_only_once():
     pacer = Pacer(RateLimiter(RATE))
     pacer.limiter.reserve(RATE, 0, is_background=False)
     assert {pacer.schedule(RATE, now, is_background=False) for now in (0, 0.5, 1, 2)} == {0.995}

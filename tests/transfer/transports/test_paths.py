@@ -119,7 +119,7 @@ def test_link_in_use_returns_to_rdma_without_delaying_or_failing_a_handoff() -> 
     assert [each.ended for each in it.links] == [True, True]
 
 
-def test_rdma_link_is_closed_if_the_link_that_it_replaces_has_ended() -> None:
+def test_upgrade_to_rdma_is_discarded_if_the_original_link_fails_while_it_connects() -> None:
     it = Fallback()
     it.rdma.is_up = True
     it.rdma.gate.clear()

@@ -92,7 +92,7 @@ def test_connect_fails_if_no_stream_opens_or_a_stream_fails_for_a_reason_other_t
     assert device.link.ended
 
 
-def test_broken_stream_is_dropped_if_the_peer_has_no_more_room() -> None:
+def test_link_continues_without_a_broken_stream_if_the_overloaded_peer_refuses_to_reconnect_it() -> None:
     device = Device(2, OverloadedError("others need it"))
     link = device.connect(2)
     device.link.streams = 1

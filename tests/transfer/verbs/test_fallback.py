@@ -125,7 +125,7 @@ def test_start_up_failure_falls_back_unless_rdma_is_required(step, kind, verbs, 
 
 
 @pytest.mark.parametrize("module", ["pd", "cq", "qp", "mr"])
-def test_import_failure_falls_back(module, verbs, monkeypatch, caplog):
+def test_auto_path_skips_verbs_ports_and_logs_the_module_if_a_pyverbs_import_fails(module, verbs, monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, f"pyverbs.{module}", None)
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
     assert f"pyverbs.{module}" in caplog.text

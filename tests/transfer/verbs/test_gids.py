@@ -62,7 +62,7 @@ def expected_gid(port: Port, peer: IPAddress) -> Gid | None:
 
 
 @given(ports(), addresses)
-def test_gid_is_chosen_by_the_first_matching_rule(port: Port, peer: IPAddress) -> None:
+def test_gid_choice_for_a_peer_matches_a_reference_implementation_of_the_priority_rules(port: Port, peer: IPAddress) -> None:
     expected = expected_gid(port, peer)
     if expected is None:
         with pytest.raises(ConfigError) as refused:

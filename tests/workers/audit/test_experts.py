@@ -20,6 +20,6 @@ from kvferry.workers.audit.experts import describe_experts
         ({"ffn_config": {"moe_num_experts": 16}}, ROUNDING_FP8),
     ],
 )
-def test_model_with_experts_is_allowed_the_noise_of_fp8(settings, rounding):
+def test_audit_of_a_mixture_of_experts_model_uses_the_fp8_rounding_tolerance(settings, rounding):
     details = describe_experts(SimpleNamespace(to_dict=lambda: settings))
     assert choose_rounding({"dtype": "bfloat16", **details}) == rounding

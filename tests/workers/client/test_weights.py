@@ -88,7 +88,7 @@ def test_open_weights_handle_does_not_block_other_fetches_and_publishes(connect)
             assert_equal(weights, make_state(1))
 
 
-def test_open_weights_stay_intact_after_the_sidecar_connection_is_lost(connect):
+def test_fetched_weights_stay_readable_through_their_handle_after_the_sidecar_connection_is_lost(connect):
     client = connect(None, timeout=30)
     client.publish_weights("large", make_state(0, 2400))
     with client.open_weights(connect(None).publish_weights("v1", make_state(1))) as weights:

@@ -71,7 +71,7 @@ def test_cancelling_after_any_number_of_steps_frees_all_blocks(llama: Pair, rng:
         assert rig.engine.load() == WorkerLoad(0, 0)
 
 
-def test_cancelled_step_stops_at_the_next_layer(llama: Pair, rng: random.Random) -> None:
+def test_forward_pass_stops_at_the_next_layer_when_its_only_sequence_is_cancelled(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=10)
 
     class Fickle(Recorder):
@@ -88,7 +88,7 @@ def test_cancelled_step_stops_at_the_next_layer(llama: Pair, rng: random.Random)
     assert rig.blocks.free == rig.layout.blocks
 
 
-def test_step_continues_if_it_has_other_sequences(llama: Pair, rng: random.Random) -> None:
+def test_forward_pass_continues_for_the_other_sequences_when_one_is_cancelled(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=60)
 
     class Fickle(Recorder):
@@ -108,7 +108,7 @@ def test_step_continues_if_it_has_other_sequences(llama: Pair, rng: random.Rando
     assert other.ids == expected.ids
 
 
-def test_prefill_waits_its_turn_for_blocks(llama: Pair, rng: random.Random) -> None:
+def test_waiting_prefills_get_kv_blocks_in_arrival_order_even_if_a_later_one_would_fit(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=8, blocks=6)
     first = rig.prefill("first", prompt_of(rng, 30), LONG)
     second = rig.prefill("second", prompt_of(rng, 24), LONG)
@@ -125,7 +125,9 @@ def test_prefill_waits_its_turn_for_blocks(llama: Pair, rng: random.Random) -> N
     assert not second.error
 
 
-def test_blocks_freed_by_others_are_found_after_a_pause(llama: Pair, rng: random.Random) -> None:
+def test_prefill_that_waits_for_kv_blocks_retries_after_a_delay_and_gets_those_freed_meanwhile(
+    llama: Pair, rng: random.Random
+) -> None:
     rig = Rig(llama.paged, block_tokens=8, blocks=4)
     grant = rig.hold("elsewhere", prompt_of(rng, 20))
     heard = rig.prefill("a", prompt_of(rng, 30), LONG)
@@ -182,7 +184,7 @@ def test_a_preempted_sequence_can_be_cancelled(llama: Pair, rng: random.Random) 
     assert rig.blocks.free == 8
 
 
-def test_others_get_tokens_while_blocks_are_restored(llama: Pair, rng: random.Random) -> None:
+def test_slow_kv_restore_for_one_request_does_not_block_other_requests(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4)
     prompt = prompt_of(rng, 10)
     running, _ = filled(rig, "running", prompt, SamplingParams(max_tokens=6, ignore_eos=True))
@@ -200,7 +202,7 @@ def test_others_get_tokens_while_blocks_are_restored(llama: Pair, rng: random.Ra
     assert slow.ids == generate(llama.plain, slow_prompt, 1, eos=[-1]), "placed at the next step"
 
 
-def test_concurrent_block_requests_are_bounded(llama: Pair, rng: random.Random) -> None:
+def test_engine_has_at_most_four_block_allocations_pending_at_the_sidecar(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4)
     owners = [prefill_of(str(number)) for number in range(6)]
     rig.blocks.slow = set(owners)
@@ -392,7 +394,7 @@ def test_error_in_a_step_ends_only_its_own_sequences(
     rig.engine.check_invariants()
 
 
-def test_a_sequence_whose_numbers_overflow_fails_alone(llama: Pair, rng: random.Random) -> None:
+def test_nan_in_one_sequences_kv_fails_only_that_sequence(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     prompt = prompt_of(rng, 10)
     fine, _ = filled(rig, "fine", prompt, SamplingParams(max_tokens=8, ignore_eos=True))
@@ -488,7 +490,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.002)  # another thread's progress cannot be advanced from here
 
 
-def test_engine_thread_serves_idles_and_stops(llama: Pair, rng: random.Random) -> None:
+def test_engine_thread_serves_a_request_sleeps_while_idle_and_exits_when_stopped(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     steps = slept = 0
     step = rig.engine.step
@@ -527,7 +529,7 @@ def test_engine_thread_serves_idles_and_stops(llama: Pair, rng: random.Random) -
     assert not thread.is_alive()
 
 
-def test_load_includes_waiting_sequences(llama: Pair, rng: random.Random) -> None:
+def test_reported_worker_load_counts_running_and_waiting_sequences(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, chunk_tokens=16)
     rig.prefill("a", prompt_of(rng, 40), LONG)
     rig.prefill("b", prompt_of(rng, 40), LONG)

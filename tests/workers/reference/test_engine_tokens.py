@@ -53,7 +53,9 @@ def test_disaggregated_tokens_equal_those_of_a_single_engine(
 
 
 @pytest.mark.parametrize("tokens", EDGES)
-def test_pages_cover_every_layer_and_token_once(tokens: int, llama: Pair, rng: random.Random) -> None:
+def test_prefill_reports_the_kv_of_each_layer_and_token_as_ready_exactly_once(
+    tokens: int, llama: Pair, rng: random.Random
+) -> None:
     rig = Rig(llama.paged, chunk_tokens=10)
     prompt = prompt_of(rng, tokens)
     for name in ("first", "again"):  # the second finds a prefix
@@ -81,7 +83,7 @@ def test_a_reused_prefix_changes_no_token(kind: str, pair: Callable[[str], Pair]
         assert found[str(turn)] == generate(models.plain, prompt, 9)
 
 
-def test_a_prefix_is_found_by_blocks_and_within_its_namespace_only(llama: Pair, rng: random.Random) -> None:
+def test_prefix_cache_hits_only_whole_blocks_of_the_same_namespace(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=8)
     prompt = prompt_of(rng, 32)
     params = SamplingParams()

@@ -107,7 +107,9 @@ def test_model_with_another_attention_implementation_is_refused() -> None:
         check_supported(loaded(LlamaConfig(**_SHAPE), "sdpa"))
 
 
-def test_sliding_window_that_attention_does_not_receive_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_is_refused_if_its_configured_sliding_window_is_not_passed_to_the_attention_function(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     model = loaded(LlamaConfig(**_SHAPE))
     monkeypatch.setattr(model.model.config, "sliding_window", 9, raising=False)
     with pytest.raises(ModelFilesError, match="sliding window"):

@@ -104,7 +104,7 @@ async def is_pending(task):
     return not task.done()
 
 
-async def test_queries_reach_the_api_server_that_has_the_request(instance):
+async def test_queries_about_a_running_request_are_forwarded_to_the_api_server_that_owns_it(instance):
     asked, _, owner = instance
     async with owner.running({ACTION_HEADER: "record 7"}):
         assert (await asked.query("snapshot 8")).status_code == 404

@@ -25,7 +25,7 @@ def list_reported(stream, num_tokens):
     return lengths
 
 
-def test_computation_is_recorded_only_when_it_changes_for_its_prompt():
+def test_resume_record_includes_the_weight_identity_of_a_prompt_only_when_it_changes():
     old = Computation(weights="old")
     new = Computation(weights="new")
     stream = Stream(Action.RESUME, [Record(outputs=(Output([1], computation=old),))])
@@ -37,7 +37,7 @@ def test_computation_is_recorded_only_when_it_changes_for_its_prompt():
     assert [each.computation for each in outputs] == [None, new, None, None, new, old]
 
 
-def test_records_continue_the_earlier_counts_and_remember_a_finished_sample():
+def test_resumed_stream_continues_the_original_token_counts_and_remembers_that_a_sample_has_finished():
     stream = Stream(Action.RESUME, [Record(0, 20, 1), Record(0, 20, 2), Record(0, 20, 3)])
     stream.rewrite(EVENT * 3)
     records = []
@@ -49,7 +49,7 @@ def test_records_continue_the_earlier_counts_and_remember_a_finished_sample():
 
 
 @pytest.mark.parametrize(("num_prompt_tokens", "lengths"), [(5, [12, 28]), (15, [2, 18]), (16, [17])])
-def test_hidden_output_is_reported_whenever_its_kv_fills_a_block(num_prompt_tokens, lengths):
+def test_tokens_without_visible_output_are_reported_each_time_they_fill_a_kv_block(num_prompt_tokens, lengths):
     stream = Stream(Action.RECORD)
     stream.add_output(Output([1]), num_prompt_tokens)
     assert not stream.take_silent_event(), "a trail starts with a visible event"
@@ -64,11 +64,11 @@ def test_resumed_stream_reports_its_first_new_token_at_once():
     assert list_reported(stream, 14) == [17, 29]
 
 
-def test_resumed_stream_is_a_failover_unless_marked_as_a_move():
+def test_resumed_stream_counts_as_a_failover_and_not_a_migration_by_default():
     assert not Stream(Action.RESUME, [Record()]).is_move
 
 
-def test_hidden_output_is_not_reported_while_events_repeat_or_after_a_failure():
+def test_tokens_without_visible_output_are_not_reported_during_replay_or_after_a_stream_failure():
     stream = Stream(Action.RESUME, [Record()])
     assert not list_reported(stream, 20)
     stream.rewrite(EVENT)
@@ -88,13 +88,13 @@ def test_failed_stream_withholds_its_events_and_reports_its_first_failure_once()
 
 
 @pytest.mark.parametrize("keepalive", [b": ping\n\n", b"event: ping\ndata: {}\n\n"])
-def test_keepalive_passes_and_is_no_repeated_event(keepalive):
+def test_keepalive_is_forwarded_during_a_resume_and_does_not_count_as_a_replayed_event(keepalive):
     stream = Stream(Action.RESUME, [Record()])
     assert stream.rewrite(keepalive + EVENT + DONE) == keepalive + DONE
 
 
 @pytest.mark.parametrize(("has_failed", "event", "status"), [(True, EVENT, 503), (False, DONE, 409)], ids=["fails", "ends"])
-def test_stream_that_stops_while_events_repeat_reports_that_at_once(has_failed, event, status):
+def test_resumed_stream_that_ends_while_replaying_earlier_events_reports_its_status_at_once(has_failed, event, status):
     stream = Stream(Action.RESUME, [Record(), Record()])
     if has_failed:
         stream.fail(503, "failed")

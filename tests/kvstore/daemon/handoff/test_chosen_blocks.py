@@ -61,7 +61,7 @@ async def ends(tmp_path: Path) -> AsyncIterator[Ends]:
             await daemon.close()
 
 
-async def test_a_peer_fills_the_blocks_that_the_engine_chose(ends: Ends) -> None:
+async def test_handoff_writes_only_the_uncached_destination_blocks_that_the_decode_engine_allocated(ends: Ends) -> None:
     ends.prefill.fill(SOURCE, seed=1)
     ends.decode.arena.array[:] = 255
     before = ends.decode.pages().copy()

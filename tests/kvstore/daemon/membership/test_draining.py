@@ -101,7 +101,9 @@ async def test_stored_blocks_are_found_at_the_successor_after_a_drain(tmp_path: 
             assert np.array_equal(moved[:, :, :4], known)
 
 
-async def test_one_directory_timeout_loses_no_block(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drain_migrates_every_block_even_if_one_directory_call_times_out(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
     listed = GrpcDirectory.nodes
     silent = ["once"]
 

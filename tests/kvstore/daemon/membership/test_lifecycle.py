@@ -64,7 +64,7 @@ def test_draining_node_stops_once_it_is_idle_or_at_its_deadline(steps: list[tupl
 
 
 @given(st.lists(st.sampled_from(NodeEvent), max_size=12))
-def test_invalid_transition_is_refused_and_changes_nothing(events: list[NodeEvent]) -> None:
+def test_invalid_node_state_transition_raises_and_keeps_the_state(events: list[NodeEvent]) -> None:
     life: Any = Lifecycle()
     for event in events:
         before = life.state

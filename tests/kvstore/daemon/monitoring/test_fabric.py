@@ -28,7 +28,7 @@ from tests.transfer.verbs.rdma_machine import add_device, write
         ({"ack_timeouts": 90, "carrier_changes": 2}, Cause.FLAPPING),
     ],
 )
-def test_counters_are_classified_by_cause(counts, cause):
+def test_network_fault_cause_is_diagnosed_from_error_counters(counts, cause):
     assert classify({Signal.SENT_PACKETS: 10**6} | {Signal(name): count for name, count in counts.items()}).cause is cause
 
 
@@ -121,7 +121,7 @@ def test_tcp_info_matches_ss_and_does_not_keep_connections_open():
         assert connections.sample() == []
 
 
-def test_peer_labels_are_bounded_and_expire():
+def test_per_peer_metric_labels_are_limited_in_number_and_expire():
     metrics = Metrics(SIDECAR_TABLE, "")
     usage = Usage(Counter({Signal.RETRANSMITS: 1}))
     exporter = FabricMetrics(metrics)

@@ -32,7 +32,7 @@ def test_quota_in_bytes_applies_to_each_rank(start_sidecar, attach):
     assert {use.namespace: use.quota for use in worker.status().namespaces} == {"acme": 20, "dev": 128}
 
 
-def test_engines_hit_each_others_blocks(attach):
+def test_engines_that_share_a_pool_hit_each_others_cached_blocks(attach):
     first = attach(None, "a", 2)
     second = attach(first.sidecar, "a", 2)
     other = attach(first.sidecar, "b", 2)

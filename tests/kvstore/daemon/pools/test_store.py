@@ -176,7 +176,7 @@ def test_grant_for_a_fully_cached_prompt_completes_without_a_transfer(world: Wor
     assert world.store.adopt(grant.grant, grant.epoch) == grant.blocks
 
 
-def test_a_request_holds_one_grant_and_a_failed_open_holds_nothing(world: World) -> None:
+def test_second_grant_for_a_request_and_grants_that_do_not_fit_are_refused_without_leaking_blocks(world: World) -> None:
     grant = world.open("r")
     with pytest.raises(ProtocolError, match="holds blocks already"):
         world.open("r")
@@ -278,7 +278,7 @@ def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(w
 
 
 @ENDS
-def test_blocks_are_freed_at_once_if_no_write_is_in_flight(world: World, end: str) -> None:
+def test_blocks_of_an_ended_grant_are_freed_at_once_if_no_write_is_in_flight(world: World, end: str) -> None:
     grant = world.open(tokens=6)
     end_it(world, grant, end)
     assert world.settled == [grant.grant]

@@ -63,7 +63,7 @@ def test_prefix_that_reading_peers_already_have_does_not_count_toward_replicatio
         max_size=60,
     )
 )
-def test_replication_never_moves_more_than_the_reads_that_cause_it(
+def test_hot_prefix_replication_never_copies_more_blocks_than_peers_have_read(
     reads: list[tuple[str, str, int, float, bool]],
 ) -> None:
     demand = HotPrefixTracker()

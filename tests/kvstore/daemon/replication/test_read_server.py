@@ -219,7 +219,7 @@ async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(nod
     assert all_free(node)
 
 
-async def test_half_of_the_free_blocks_is_reserved_for_local_requests(node: CachePool) -> None:
+async def test_peer_read_from_disk_leaves_half_of_the_free_blocks_for_local_requests(node: CachePool) -> None:
     store = node.generation.store
     store.acquire(OwnerId("own"), (), 2)
     assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)

@@ -36,7 +36,9 @@ def takes(offers: Sequence[Offer], given: Counter[int], lacking: int, computing:
 @given(offers=offered(), stored=st.integers(0, 3), computing=PACES, peers=st.integers(1, 3))
 @example(offers=[Offer(peer, 6, 0.02, near=False) for peer in (A, B, C)], stored=0, computing=0.05, peers=3)  # three stripes
 @example(offers=[Offer(A, 3, 0.01, near=True), Offer(B, 6, 0.02, near=False)], stored=1, computing=0.05, peers=2)  # two
-def test_no_other_striping_is_faster_than_the_plan(offers: list[Offer], stored: int, computing: float, peers: int) -> None:
+def test_planned_split_of_a_read_across_peers_is_as_fast_as_the_best_brute_force_split(
+    offers: list[Offer], stored: int, computing: float, peers: int
+) -> None:
     most = max((offer.blocks for offer in offers), default=0)
     ways = [takes(offers, Counter(), max(0, most - stored), computing)]
     for end in {offer.blocks for offer in offers if offer.blocks > stored}:

@@ -25,7 +25,7 @@ def pace(computing: float, reading: float) -> CostModel:
 
 
 @given(computing=SECONDS, reading=SECONDS)
-def test_estimates_converge_to_steady_rates(computing: float, reading: float) -> None:
+def test_compute_and_peer_read_speed_estimates_converge_to_the_observed_rates(computing: float, reading: float) -> None:
     made = pace(computing, reading)
     assert made.computing() == pytest.approx(computing)
     assert made.reading(PEER) == pytest.approx(reading)

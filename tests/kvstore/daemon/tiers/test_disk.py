@@ -422,7 +422,9 @@ async def test_a_full_disk_is_retried_with_backoff_until_a_write_succeeds(
     assert await world.tier.bring(KEYS[:2], 0) == 2
 
 
-async def test_a_deleted_directory_is_created_and_locked_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_tier_recreates_and_locks_its_directory_after_it_is_deleted(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_tier, "_MIN_RETRY_SECONDS", 0.01)
     await world.keep(2)
     shutil.rmtree(world.folder)

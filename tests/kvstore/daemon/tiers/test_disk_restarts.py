@@ -201,7 +201,7 @@ async def test_evicting_a_prompt_keeps_the_disk_copies_of_blocks_that_a_request_
 
 
 @pytest.mark.extended
-async def test_write_back_goes_to_disk_when_memory_runs_short(tmp_path: Path) -> None:
+async def test_write_back_policy_writes_blocks_to_disk_only_when_the_memory_pool_is_nearly_full(tmp_path: Path) -> None:
     """And the rest is lost when the daemon is killed."""
     async with daemon(tmp_path, write="back") as (_, worker):
         content = await store(worker, KEYS)

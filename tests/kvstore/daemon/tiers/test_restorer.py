@@ -104,7 +104,7 @@ async def test_each_storage_tier_is_asked_only_for_the_blocks_that_earlier_tiers
     assert all_free(node)
 
 
-async def test_restored_blocks_are_held_until_the_worker_has_them(node: CachePool) -> None:
+async def test_restored_blocks_cannot_be_evicted_while_their_request_waits_for_another_tier(node: CachePool) -> None:
     """Others want all blocks while a second source is still at work."""
     store = node.generation.store
     slow = shelf(node, 0, is_open=False)

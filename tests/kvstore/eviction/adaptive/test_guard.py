@@ -33,7 +33,7 @@ def count_tolerated_misses(guard, visit):
 
 
 @pytest.mark.parametrize("num_cached", [3, 100, SIZE])
-def test_miss_counts_only_if_lru_would_still_cache_the_block(num_cached):
+def test_miss_counts_against_adaptive_eviction_only_if_lru_would_have_hit(num_cached):
     guard = fill(1005)
     guard.num_cached = num_cached
     assert would_lru_hit(guard, 1006 - num_cached)
@@ -42,7 +42,7 @@ def test_miss_counts_only_if_lru_would_still_cache_the_block(num_cached):
     assert SIZE <= guard.count_visits() <= SIZE + 20
 
 
-def test_blocks_that_are_used_repeatedly_take_room_once_and_leave_bounded_state():
+def test_simulated_lru_counts_a_repeatedly_used_block_once_and_uses_bounded_memory():
     guard = fill(3, num_blocks=10)
     for visit in range(4, 1000):
         guard.add_visit(visit, 10)
@@ -55,7 +55,7 @@ def test_blocks_that_are_used_repeatedly_take_room_once_and_leave_bounded_state(
     assert len(guard._starts) < 300
 
 
-def test_lru_window_starts_after_the_visits_whose_blocks_were_all_used_again():
+def test_simulated_lru_stops_counting_its_oldest_access_once_all_its_blocks_are_accessed_again():
     guard = fill(3, num_blocks=10)
     guard.supersede(1, 10)
     guard.add_visit(4, 10)
@@ -63,14 +63,16 @@ def test_lru_window_starts_after_the_visits_whose_blocks_were_all_used_again():
 
 
 @pytest.mark.parametrize(("num_gained", "num_tolerated"), [(0, SIZE / 2), (SIZE // 2, SIZE), (5 * SIZE, 1.5 * SIZE)])
-def test_policy_may_lose_half_a_pool_of_hits_plus_at_most_one_pool_of_earlier_gains(num_gained, num_tolerated):
+def test_eviction_falls_back_to_lru_once_it_trails_by_half_a_pool_of_hits_with_capped_credit_for_past_gains(
+    num_gained, num_tolerated
+):
     guard = fill(100, num_blocks=10)
     guard.count_reuse(1, num_gained, is_hit=True)
     assert count_tolerated_misses(guard, 100) == pytest.approx(num_tolerated, rel=0.05)
 
 
 @pytest.mark.parametrize("traffic", ["hits", "new blocks"])
-def test_policy_is_tried_again_after_enough_traffic(traffic):
+def test_fallback_to_lru_ends_after_enough_hits_or_new_blocks(traffic):
     guard = fill(1)
     count_tolerated_misses(guard, 1)
     assert guard.is_behind
@@ -81,7 +83,7 @@ def test_policy_is_tried_again_after_enough_traffic(traffic):
     assert not guard.is_behind
 
 
-def test_evictions_are_final_unless_clients_store_half_of_what_they_miss():
+def test_evicted_blocks_are_assumed_lost_for_good_unless_clients_store_half_of_their_misses_again():
     guard = LruGuard(SIZE)
     assert guard.are_evictions_final
     guard.count_replaced(10)
@@ -91,7 +93,7 @@ def test_evictions_are_final_unless_clients_store_half_of_what_they_miss():
     assert guard.are_evictions_final
 
 
-def test_long_history_does_not_hide_a_change_in_whether_clients_store_misses():
+def test_guard_soon_notices_when_clients_start_or_stop_storing_the_blocks_that_they_missed():
     guard = LruGuard(SIZE)
     guard.count_replaced(100 * SIZE)
     guard.count_missed(2 * SIZE)

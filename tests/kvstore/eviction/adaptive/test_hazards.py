@@ -28,14 +28,14 @@ def fit(model):
     return model.values.copy()
 
 
-def test_model_without_reuses_prefers_younger_blocks():
+def test_reuse_model_ranks_younger_blocks_higher_until_it_has_observed_a_reuse():
     model = ReuseModel((1,))
     add_releases(model, 1, age=0)
     assert estimate(model, 1) > estimate(model, 10) > estimate(model, 1000) > estimate(model, 1e5) > 0
 
 
 @pytest.mark.parametrize("fraction", [0.2, 0.8])
-def test_value_is_the_hits_per_second_of_keeping_a_block_until_its_reuse_is_due(fraction):
+def test_block_score_is_its_expected_hits_per_second_of_time_in_the_cache(fraction):
     """The reuses are in the middle of the bin from 8 to 11.3 s. Blocks that are not reused stay until its end."""
     model = ReuseModel((1,))
     add_releases(model, 4000, reuses=[(fraction, 9.66)])
@@ -45,14 +45,14 @@ def test_value_is_the_hits_per_second_of_keeping_a_block_until_its_reuse_is_due(
     assert estimate(model, 16) < estimate(model, 8) / 20
 
 
-def test_class_that_is_always_reused_has_finite_positive_values():
+def test_predicted_hit_rate_of_blocks_that_are_always_reused_is_finite_and_positive():
     model = ReuseModel((1,))
     add_releases(model, 2000, reuses=[(1.0, 10)])
     values = fit(model)
     assert 0 < values.min() < values.max() < 0.5
 
 
-def test_value_is_interpolated_between_age_bins():
+def test_predicted_hit_rate_of_a_block_is_interpolated_between_age_bins():
     model = ReuseModel((2,))
     add_releases(model, 50, class_=1, reuses=[(0.5, 10)])
     values = fit(model)[1]
@@ -61,14 +61,14 @@ def test_value_is_interpolated_between_age_bins():
 
 
 @pytest.mark.parametrize(("age", "chance"), [(1, 0.6), (10, 0.4), (100, 0.3)])
-def test_unused_release_lowers_the_chance_of_reuse_only_at_the_ages_that_it_has_reached(age, chance):
+def test_block_not_yet_reused_lowers_the_estimated_reuse_probability_only_up_to_its_current_age(age, chance):
     model = ReuseModel((1,))
     add_releases(model, 1000, reuses=[(0.6, 10)])
     add_releases(model, 1000, age=age)
     assert estimate(model, 8) == pytest.approx(chance / (3.31 * (1 - chance / 2)), rel=0.04)
 
 
-def test_reuse_without_an_age_removes_the_release_from_the_statistics():
+def test_observation_whose_time_to_reuse_is_unknown_does_not_affect_the_reuse_model():
     models = [ReuseModel((1,)), ReuseModel((1,))]
     for model in models:
         add_releases(model, 20, reuses=[(0.5, 10)])
@@ -76,7 +76,7 @@ def test_reuse_without_an_age_removes_the_release_from_the_statistics():
     np.testing.assert_allclose(*map(fit, models))
 
 
-def test_only_the_releases_in_the_window_count():
+def test_reuse_model_ignores_observations_older_than_its_history_window():
     wrapped = ReuseModel((2,), window=8)
     fresh = ReuseModel((2,))
     add_releases(wrapped, 21, reuses=[(0.5, 1)])
@@ -88,7 +88,7 @@ def test_only_the_releases_in_the_window_count():
     np.testing.assert_allclose(fit(wrapped), fit(fresh))
 
 
-def test_feature_can_have_opposite_effects_in_two_kinds():
+def test_reuse_model_learns_that_a_feature_raises_reuse_for_one_kind_of_block_and_lowers_it_for_another():
     model = ReuseModel((2, 2))
     for class_, fraction in enumerate((0.8, 0.1, 0.1, 0.8)):
         add_releases(model, 200, class_, reuses=[(fraction, 10)])
@@ -96,7 +96,7 @@ def test_feature_can_have_opposite_effects_in_two_kinds():
     assert min(values[0], values[3]) > 5 * max(values[1], values[2])
 
 
-def test_new_class_copies_its_nearest_neighbor_and_causes_a_fit():
+def test_new_block_class_uses_the_estimates_of_the_nearest_class_and_triggers_a_refit():
     model = ReuseModel((8,))
     add_releases(model, 20, class_=1)
     add_releases(model, 20, class_=7, reuses=[(1.0, 10)])
@@ -107,7 +107,7 @@ def test_new_class_copies_its_nearest_neighbor_and_causes_a_fit():
 
 
 @pytest.mark.parametrize(("num_releases", "interval"), [(1, 16), (1600, 100), (17_000, 1024)])
-def test_fits_become_rarer_as_releases_accumulate(num_releases, interval):
+def test_reuse_model_is_refitted_less_often_as_observations_accumulate(num_releases, interval):
     model = ReuseModel((1,))
     assert not fit(model).any()
     add_releases(model, num_releases)
@@ -118,7 +118,7 @@ def test_fits_become_rarer_as_releases_accumulate(num_releases, interval):
     assert not np.array_equal(fit(model), before)
 
 
-def test_fit_of_many_classes_updates_a_few_per_call(monkeypatch):
+def test_fitting_the_reuse_model_for_many_block_classes_is_spread_over_several_calls(monkeypatch):
     models = [ReuseModel((5,)), ReuseModel((5,))]
     for model in models:
         for class_ in range(5):
@@ -134,14 +134,14 @@ def test_fit_of_many_classes_updates_a_few_per_call(monkeypatch):
 
 
 @pytest.mark.parametrize(("num_cached", "num_sampled"), [(50, 400), (200, 100)])
-def test_releases_are_sampled_so_that_the_window_spans_twice_the_cache(num_cached, num_sampled):
+def test_reuse_model_samples_observations_so_that_its_history_spans_twice_the_cache_size(num_cached, num_sampled):
     model = ReuseModel((1,), window=100)
     releases = [model.sample_release(0, NOW, num_cached) for _ in range(400)]
     assert 400 - releases.count(-1) == pytest.approx(num_sampled, abs=2)
     assert releases[0] == 0, "the first release of a class is always recorded"
 
 
-def test_lifetimes_keep_the_most_valuable_releases_that_fit():
+def test_fitted_cache_lifetimes_keep_the_blocks_with_the_highest_predicted_hit_rate_within_capacity():
     model = ReuseModel((4,))
     add_releases(model, 200, class_=1, reuses=[(1.0, 10)])
     add_releases(model, 3, class_=1, age=1)

@@ -50,14 +50,14 @@ def test_prompt_is_a_next_turn_only_if_it_continues_most_of_an_earlier_one(promp
     assert history.find_class(make_keys(prompt)[-1]) == visits[-1].class_
 
 
-def test_shared_prefix_counts_its_turns_apart_from_the_conversation_after_it():
+def test_shared_prefix_and_the_conversation_that_extends_it_have_separate_turn_counts():
     history = Recorder()
     history.release("abcdefgh", 1)
     history.release("abwxyz", 11)
     assert describe(history.release("abwxyz12", 21)) == [("reused", 2, 2), ("extended", 5, 1), ("last", 1, 1)]
 
 
-def test_class_has_the_turns_the_mean_pause_and_the_number_of_new_blocks():
+def test_blocks_are_classified_by_turn_count_mean_time_between_turns_and_number_of_new_blocks():
     history = Recorder()
     history.release("abcdefgh", 1)
     history.release("abcdefgh", 5)
@@ -66,14 +66,14 @@ def test_class_has_the_turns_the_mean_pause_and_the_number_of_new_blocks():
     assert np.unravel_index(visit.class_, SHAPE) == (KINDS.index("extended"), 2, 4, 1)
 
 
-def test_hit_right_after_a_restore_is_no_new_turn():
+def test_hit_right_after_a_block_is_restored_does_not_count_as_a_conversation_turn():
     history = Recorder()
     history.release("a", 1)
     assert describe(history.release("a", 1.01)) == [("reused", 1, 0)]
     assert history.reuses == [(1.0, None)]
 
 
-def test_missed_block_counts_as_one_reuse_across_lookups_and_its_replacement():
+def test_block_that_is_missed_repeatedly_and_then_stored_again_counts_as_one_reuse():
     history = Recorder()
     history.release("abcde", 1)
     history.count_miss(make_keys("ab"), 0, 11)
@@ -83,7 +83,7 @@ def test_missed_block_counts_as_one_reuse_across_lookups_and_its_replacement():
     assert history.reuses == [(0.5, 10), (0.25, 12), (0.25, 13)]
 
 
-def test_lru_applies_while_missed_blocks_are_not_stored_again():
+def test_eviction_falls_back_to_lru_while_clients_do_not_store_missed_blocks_again():
     history = Recorder()
     history.release("a", 1)
     history.release("a", 2)
@@ -96,14 +96,14 @@ def test_lru_applies_while_missed_blocks_are_not_stored_again():
 
 
 @pytest.mark.parametrize("is_hit", [True, False])
-def test_lru_applies_after_many_misses_that_it_would_have_avoided(is_hit):
+def test_eviction_falls_back_to_lru_after_many_misses_that_lru_would_have_avoided(is_hit):
     history = Recorder()
     for now in range(1, 7):
         history.release("abcdefghij", now, is_hit=is_hit and now > 2)
     assert history.should_follow_lru != is_hit
 
 
-def test_value_stays_whole_and_its_first_key_stands_for_all_its_blocks():
+def test_multi_block_value_is_tracked_as_one_unit_under_its_first_block_key():
     history = Recorder()
     history.expect_values()
     assert describe(history.release("abcd", 1)) == [("branch", 4, 0)]
@@ -115,7 +115,9 @@ def test_value_stays_whole_and_its_first_key_stands_for_all_its_blocks():
 
 
 @pytest.mark.parametrize(("length", "num_between", "has_values"), [(2, 0, True), (5, 62, True), (5, 63, False), (1, 0, False)])
-def test_four_close_misses_of_only_a_chains_first_key_show_that_the_pool_stores_values(length, num_between, has_values):
+def test_key_value_workload_is_detected_from_four_recent_misses_that_look_up_only_the_first_block_of_an_entry(
+    length, num_between, has_values
+):
     history = Recorder()
     for letter in "abcd":
         assert not history.has_values
@@ -127,7 +129,7 @@ def test_four_close_misses_of_only_a_chains_first_key_show_that_the_pool_stores_
 
 
 @pytest.mark.parametrize(("length", "is_behind"), [(40, True), (200, False)])
-def test_missed_lookups_count_against_the_policy_only_within_the_reach_of_lru(length, is_behind):
+def test_missed_lookup_counts_against_adaptive_eviction_only_if_lru_would_have_hit(length, is_behind):
     history = Recorder()
     history.release("a" * 20, 1)
     for now in range(2, 5):
@@ -137,14 +139,14 @@ def test_missed_lookups_count_against_the_policy_only_within_the_reach_of_lru(le
     assert history.guard.is_behind == is_behind
 
 
-def test_miss_right_after_a_release_counts_as_a_reuse():
+def test_miss_on_a_block_right_after_its_last_use_counts_as_a_reuse():
     history = Recorder()
     history.release("a", 1)
     history.count_miss(make_keys("a"), 0, 1)
     assert history.reuses == [(1.0, 0)]
 
 
-def test_forgotten_keys_join_the_next_known_visit():
+def test_blocks_missing_from_the_access_history_inherit_the_history_of_the_next_known_block_in_the_prompt():
     history = Recorder()
     history.release("abcde", 1)
     history.find_visits = lambda keys: [1, 0, 0, 1]

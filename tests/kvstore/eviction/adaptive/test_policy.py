@@ -43,13 +43,13 @@ def rig(request, monkeypatch):
     return Rig()
 
 
-def test_lru_applies_until_the_model_is_trusted(rig):
+def test_blocks_are_evicted_in_lru_order_until_the_reuse_model_is_trusted(rig):
     assert rig.serve(*"abcde") == "bcde"
     rig.trust_model()
     assert rig.serve(*"fg") == "bcdg"
 
 
-def test_new_blocks_are_spared_until_enough_others_were_evicted(rig):
+def test_new_block_is_protected_from_eviction_until_a_set_number_of_others_have_been_evicted(rig):
     rig.trust_model()
     rig.policy.spare_latest(2)
     assert rig.serve(*"abcdef") == "cdef"
@@ -57,19 +57,19 @@ def test_new_blocks_are_spared_until_enough_others_were_evicted(rig):
 
 
 @pytest.mark.parametrize(("has_values", "cached"), [(False, "abcy"), (True, "abxy")])
-def test_partly_evicted_value_is_evicted_before_anything_else(rig, has_values, cached):
+def test_remaining_blocks_of_a_partly_evicted_multi_block_value_are_evicted_first(rig, has_values, cached):
     rig.trust_model()
     if has_values:
         rig.policy.expect_values()
     assert rig.serve("abcd", "x", "y") == cached
 
 
-def test_model_learns_the_age_of_hits_and_of_misses(rig):
+def test_reuse_model_is_given_the_time_since_last_use_for_both_hits_and_misses(rig):
     rig.serve("a", "b", "a", "wxyz")
     rig.policy.count_miss(make_keys("a"), 0)
     assert rig.reuse_ages == pytest.approx([20, 10], abs=0.1)
 
 
-def test_lru_is_credited_only_with_the_room_that_the_policy_has(rig):
+def test_simulated_lru_baseline_has_the_capacity_of_the_currently_evictable_blocks(rig):
     rig.serve("a", "bc")
     assert rig.history.guard.num_cached == 3

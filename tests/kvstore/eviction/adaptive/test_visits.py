@@ -3,7 +3,7 @@
 from kvferry.kvstore.eviction.adaptive.visits import Visit, VisitLog, VisitTable
 
 
-def test_log_keeps_exactly_the_latest_visits():
+def test_block_access_log_keeps_only_the_newest_entries_up_to_its_capacity():
     log = VisitLog(3)
     assert log.get(0) is None
     for number in range(1, 6):
@@ -14,7 +14,7 @@ def test_log_keeps_exactly_the_latest_visits():
     assert log.get(2) is None
 
 
-def test_table_remembers_the_latest_visit_of_recent_keys_only():
+def test_access_table_returns_the_last_access_of_recent_block_keys_and_forgets_old_keys():
     table = VisitTable(8)
     for number in range(1, 22):
         table.put([b"%d" % number], number)

@@ -227,7 +227,7 @@ def test_cache_that_no_direct_path_can_address_is_staged_or_refused(rig, flaw):
 
 
 @pytest.mark.parametrize("cause", [errors.CancelledByCallerError, errors.DeadlineExceededError])
-def test_failed_receive_is_done_only_after_the_frozen_source_has_written(rig, cause, caplog):
+def test_failed_receive_holds_its_blocks_until_the_pending_read_from_a_frozen_sender_ends(rig, cause, caplog):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])
@@ -249,7 +249,7 @@ def test_failed_receive_is_done_only_after_the_frozen_source_has_written(rig, ca
     assert list_paths(rig.hand_off(address, cache)) == {Path.NIXL}
 
 
-async def test_cancelled_await_does_not_wait_for_the_frozen_source(rig):
+async def test_awaiting_a_receive_can_be_cancelled_promptly_while_its_sender_is_frozen(rig):
     cache = await rig.connect(kind=kvferry.AsyncClient).register(np.zeros_like(SOURCE), device_path="nixl")
     freezing, incoming = rig.stall(rig.add_source(), cache, [0])
     with freezing:

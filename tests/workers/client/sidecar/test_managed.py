@@ -88,7 +88,7 @@ def test_replicas_get_separate_sidecars_and_killed_ones_leave_nothing(start):
     wait_until(third.is_clean)
 
 
-def test_killed_server_leaves_no_sockets_in_a_given_directory(start, tmp_path):
+def test_killed_servers_sockets_are_removed_from_a_user_supplied_directory_and_other_files_stay(start, tmp_path):
     server = start(tmp_path / "s").wait()
     (server.socket_dir / "notes").touch()
     with socket.socket(socket.AF_UNIX) as last_rank:

@@ -188,7 +188,7 @@ def test_error_for_a_sidecar_without_a_store_names_the_flag_that_enables_it(conn
 
 
 @pytest.mark.slow
-def test_client_attaches_again_and_reads_the_disk_tier(connect, start_sidecar, tmp_path):
+def test_client_reconnects_to_a_restarted_sidecar_and_reads_its_blocks_from_disk(connect, start_sidecar, tmp_path):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB")
     client = connect(sidecar=sidecar)
     client.put(TOKENS, KV)

@@ -201,7 +201,7 @@ def test_put_fails_only_for_keys_whose_old_value_may_be_on_a_failed_drive(connec
     assert connect(None, stored_value, **SMALL).get_value("key") in (b"newest", None)
 
 
-def test_value_is_replaced_while_the_disk_lacks_space(connect, stored_value, monkeypatch):
+def test_value_overwritten_while_the_disk_is_full_does_not_revert_after_a_restart(connect, stored_value, monkeypatch):
     def fail(fd, measure=os.fstatvfs):
         if "memfd:" in os.readlink(f"/proc/self/fd/{fd}"):  # noqa: PTH115 - The arena is not on that disk.
             return measure(fd)

@@ -236,7 +236,7 @@ def test_read_that_fails_while_posting_ends_only_after_its_writes_have_stopped(r
     assert rank.read(source).result(TIMEOUT) is None
 
 
-def test_bad_metadata_and_ranges_are_refused_without_a_write(rank, source):
+def test_read_with_invalid_nixl_metadata_or_byte_ranges_is_refused_and_changes_no_memory(rank, source):
     good = source.metadata
     for metadata in (b"", b"junk" * 100, good[:-1], good[:-1] + bytes([good[-1] ^ 1])):
         assert isinstance(rank.read(source, metadata=metadata).result(TIMEOUT), ProtocolError)
@@ -254,7 +254,7 @@ def test_bad_metadata_and_ranges_are_refused_without_a_write(rank, source):
     assert rank.read(source).result(TIMEOUT) is None
 
 
-def test_a_source_with_another_backend_is_refused(rank, source):
+def test_read_from_a_peer_with_a_different_nixl_backend_is_a_configuration_error(rank, source):
     rank.reader._agent.registration = nixl_agent.Registration("LIBFABRIC", False, 0, b"")
     error = rank.read(source).result(TIMEOUT)
     assert isinstance(error, ConfigError)
@@ -304,7 +304,7 @@ def test_read_on_a_closed_nixl_reader_fails_as_cancelled(rank, source):
     assert isinstance(rank.read(source).result(0), CancelledByCallerError)
 
 
-def test_an_idle_rank_does_not_spin(rank, source):
+def test_idle_nixl_reader_uses_little_cpu(rank, source):
     rank.connect(source)
 
     def measure_cpu_seconds():
@@ -315,7 +315,7 @@ def test_an_idle_rank_does_not_spin(rank, source):
     assert any(measure_cpu_seconds() < 0.1 for _ in range(10))  # Other threads of this process can add to a measurement.
 
 
-def test_a_process_with_a_reader_prints_nothing_keeps_its_log_files_and_exits_cleanly(tmp_path):
+def test_using_nixl_prints_nothing_keeps_the_applications_log_files_open_and_exits_cleanly(tmp_path):
     script = f"""
 import logging, numpy
 from tests.workers.handoff.direct.nixl_source import open_reader

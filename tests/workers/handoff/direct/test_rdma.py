@@ -44,7 +44,7 @@ def hand_off(sender, receiver):
     return report
 
 
-def test_secured_sidecars_connect_to_device_memory(connect, tmp_path):
+def test_direct_rdma_handoff_works_between_sidecars_that_use_mtls(connect, tmp_path):
     report = hand_off(*connect(f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}"))
     assert (report.path, report.target.node) == (Path.RDMA_DIRECT, "d")
 

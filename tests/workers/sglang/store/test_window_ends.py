@@ -17,7 +17,7 @@ def test_search_finds_the_longest_prefixes_whose_sliding_window_is_fully_stored(
 
 
 @pytest.mark.parametrize(("stored", "asked_pages"), [(99, [99]), (98, [99, 98]), (10, [99, 98, 97, 96])])
-def test_object_store_is_asked_only_for_the_last_few_states(stored, asked_pages):
+def test_search_for_stored_recurrent_states_queries_the_object_store_only_for_the_last_few_pages(stored, asked_pages):
     asked = []
 
     def quick_lookup(keys):

@@ -25,7 +25,7 @@ def test_thread_is_pinned_to_its_highest_cpu_while_idle_and_may_use_all_cpus_whi
         thread.submit(look).result()
 
 
-def test_rank_inside_the_engine_core_does_not_poll():
+def test_vllm_worker_process_is_distinguished_from_the_engine_core_process():
     def create_rank(self):
         return is_worker_process()
 

@@ -34,7 +34,7 @@ ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
 """As vLLM's caches lie."""
 
 
-async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_daemon(tmp_path: Path) -> None:
+async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_still_write_to_them(tmp_path: Path) -> None:
     """It would go on to write there when it wakes."""
     asked = asyncio.Event()
 

@@ -104,7 +104,7 @@ def test_worker_queue_readers_block_with_a_short_timeout_while_idle_and_spin_aga
     assert condition.calls.index("spin") == 2
 
 
-def test_idle_waits_are_reported_off_only_for_an_unrecognized_vllm_engine_loop_or_queue(monkeypatch):
+def test_idle_wait_feature_is_reported_as_disabled_only_if_vllms_engine_loop_or_queue_is_unrecognized(monkeypatch):
     report_off = mock.Mock()
     monkeypatch.setattr("kvferry.workers.vllm.compat.polling.report_off", report_off)
 
