@@ -123,9 +123,9 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        # Check that the GPU cache has the same KV shard as the pool, unless it is a ``view``: a set of a hybrid model's KV cache
-        # groups that the worker exports separately. The pool stages such a model's KV as opaque bytes, so its layout has nothing
-        # to compare the view with.
+        # Check that the GPU cache holds the same layers and heads as the pool. Skip that if the worker exports only some of a
+        # hybrid model's KV cache groups (``view``): the pool treats such a model's KV as opaque bytes, so it has no shape to
+        # compare.
         if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()

@@ -157,8 +157,8 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        # Check whether this report's transfer has ended only after making room in the buffer. Making room drops the oldest
-        # transfer that no RPC has opened yet, which may be this one.
+        # Drop the worker's report of written pages if its transfer has ended. This check must come second, because freeing buffer
+        # space above ends the oldest unopened transfer, which may be this one.
         if record.push in self._ended:
             self.dropped += 1
             return

@@ -42,7 +42,8 @@ class OpenSweep:
     async def run(self) -> Tally:
         """Remove erased blocks from the disk files of the current model and layout, and then from those of all others.
 
-        The result counts the erased blocks of the other files only, because the current ones are counted as they leave the index.
+        Return the counts of erased and remaining blocks for the progress report. The erased count leaves out the current model's
+        files, whose blocks were already counted one by one as they were removed from the disk index.
         """
         active = Tally()
         if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):

@@ -26,8 +26,8 @@ class DiskFloors:
         self._store = store
         self._eraser = eraser
         self._floors = node.order.floors
-        # Maps the block that was checked last to the first block of its chain, so that checking the next block need not walk the
-        # whole chain again.
+        # A one-entry cache that maps a block's key to the key of the first block of the same client value. Finding that first
+        # block means following parent links, which the cache avoids repeating for consecutive blocks.
         self._last_head: dict[BlockKey, BlockKey] = {}
 
     def __bool__(self) -> bool:

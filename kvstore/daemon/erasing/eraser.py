@@ -48,8 +48,8 @@ class Eraser:
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: Counter[Scope] = Counter()
-        # The erases that this tier has completed. If the same tenant or model is erased again, its count of erased blocks
-        # restarts from zero.
+        # The latest completed erase of each tenant or model. It is kept to detect a further erase of the same one, which resets
+        # the reported count of erased blocks to zero.
         self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._wakeup = asyncio.Event()
@@ -69,7 +69,7 @@ class Eraser:
         self.left = tally.left
 
     def repeat(self) -> None:
-        """Apply all erases again, because the tier may now have data that earlier passes did not see."""
+        """Apply all known erases to the tier again, for example because a reopened disk may have brought erased data back."""
         self._swept = {}
         self._wakeup.set()
 
@@ -121,11 +121,10 @@ class Eraser:
 
 
 async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
-    """Wait until ``tier`` of every pool has applied the erases in ``floors`` or reports a problem.
+    """Wait until every pool has removed the erased data from the storage tier named ``tier``, or has reported a problem.
 
-    An erase that a later one of the same scope has superseded is not awaited.
-
-    Returns whether no pool has reported a problem.
+    ``floors`` lists the erases to wait for. One is skipped if the same tenant or model has been erased again since. Return True
+    if no pool has reported a problem.
     """
     is_done = True
     for floor in floors:

@@ -73,7 +73,8 @@ class FreeMemory:
         unsealed = await self._zero_free(store, range(store.layout.blocks), is_awaited=is_awaited)
         version = self._node.order.floors.version
         self._waiting_since = self._node.clock.now()
-        # Wait for the blocks that writers hold, unless a later erase has arrived: its pass will visit those blocks again.
+        # Blocks that a writer has allocated but not cached yet may still contain erased bytes, so poll until each is cached or
+        # can be zeroed. Stop if a new erase arrives, because that starts another pass over all blocks.
         while unsealed and not (self._has_later_erase() if is_awaited else version != self._node.order.floors.version):
             await asyncio.sleep(_POLL_SECONDS)
             unsealed = await self._zero_free(store, unsealed, is_awaited=is_awaited)

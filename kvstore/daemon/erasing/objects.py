@@ -36,7 +36,8 @@ _CURRENT_SECONDS = 60.0
 # at once, only the last writer goes on.
 _SETTLE_SECONDS = 0.3
 _CLAIM_SECONDS = 15.0
-# Uploads are remembered for this long, which is longer than a sidecar can go on uploading without learning of an erase.
+# How long a sidecar remembers its uploads, so that it can delete those covered by an erase that it learns of late. This is twice
+# as long as it may keep uploading without rereading the bucket's list of erases.
 _RECENT_SECONDS = 2 * _CURRENT_SECONDS
 _MAX_RECENT = 1 << 16
 _SLICE = 1024
@@ -133,9 +134,10 @@ class BucketFloors:
         return ledger
 
     async def _sync(self) -> bool:
-        """Merge this sidecar's erases with the list in the bucket, and return whether it should delete the erased objects.
+        """Merge the local erases with the list in the bucket, and return whether this sidecar should delete erased objects.
 
-        The list names one sidecar for that job. This call also takes, renews or drops this sidecar's claim to it.
+        Only one sidecar at a time deletes erased objects, and the list stores its name. Unless another sidecar's claim is still
+        valid, this call writes the local name if there is deletion work to do, and clears the name otherwise.
         """
         async with self._syncing:
             found = await self._read()

@@ -125,10 +125,11 @@ class _Caller:
                     reply(Answer(error=error))
 
     def _reply(self, number: int, cohort: set[int], answer: Answer) -> None:
-        """Send a peer sidecar the answer to one of its requests for KV.
+        """Send a peer sidecar the answer to its request for KV with the call ID ``number``.
 
-        ``cohort`` has the unanswered calls that the decode engine's ranks made for the same prompt. Their successful answers are
-        held back to share a TCP segment, because that engine waits for all its ranks anyway.
+        Each rank of a decode engine sends its own request for a prompt, and ``cohort`` has the IDs of those that are still
+        unanswered. Successful answers are buffered until the last one, so that they share a TCP segment. That costs no time,
+        because the engine needs the KV of all its ranks.
         """
         if answer.promised is None:
             self._calls.pop(number, None)

@@ -45,7 +45,7 @@ class DataPort:
             raise explain_listen_failure(listen, "--data-listen", why) from error
         self._socket.setblocking(False)
         self.bound_host, port = self._socket.getsockname()[:2]
-        # Handlers by name. A connection's handshake can address one of them, such as the link prober, instead of a pool.
+        # The connection handlers of targets other than pools, such as the link prober, by the name that a peer's handshake gives.
         self.services: dict[str, _Service] = {}
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")

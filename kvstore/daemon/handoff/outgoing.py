@@ -303,7 +303,10 @@ class OutgoingTransfers:
     def open(
         self, engine: Engine, ticket: Ticket, blocks: Blocks, timeout: float, traffic: TrafficClass, namespace: Namespace
     ) -> asyncio.Future[Handoff]:
-        """Start a hand-off, after connecting on a set-up thread if necessary."""
+        """Start an outgoing KV transfer to the receiver that issued ``ticket``, and return a future for its handle.
+
+        If there is no connection to that peer yet, a background thread opens one first.
+        """
         loop = asyncio.get_running_loop()
         deadline = self.clock.now() + timeout
         peer = ticket.target.incarnation
@@ -348,7 +351,7 @@ class OutgoingTransfers:
             raise OverloadedError(what, where=where, why="the per-peer limit is reached", hint="Retry elsewhere.")
 
     def _abort(self, transfer: _Transfer, error: KvferryError) -> asyncio.Task[None]:
-        """Return the task that aborts the transfer, starting it if needed. The first error wins."""
+        """Start a task that aborts the transfer with ``error``, and return it. A repeated call returns the first call's task."""
         if transfer.abort_task is None:
             transfer.abort_task = asyncio.create_task(self._run_abort(transfer, error))
         return transfer.abort_task
@@ -368,7 +371,8 @@ class OutgoingTransfers:
             raise
         quiet = asyncio.wrap_future(handoff.abort(error))
         await asyncio.wait({quiet})
-        quiet.exception()  # Retrieving the exception keeps asyncio from logging it.
+        # Retrieve any exception of the abort's future, or asyncio would log it as never retrieved.
+        quiet.exception()
         self._close(transfer, handoff.report(), error)
 
     def _close(self, transfer: _Transfer, report: HandoffReport, error: KvferryError | None) -> None:

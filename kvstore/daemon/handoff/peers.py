@@ -99,10 +99,10 @@ class Peers:
         self._find_or_connect(address).used_at = self._loop.time()
 
     def flush_with(self, cohorts: Collection[Hashable], size: int) -> None:
-        """Send the queued requests, or wait briefly so that one write carries those of all ``size`` ranks of the engine.
+        """Send the queued requests for KV once all ``size`` ranks of the engine have queued theirs, or after a short timeout.
 
-        ``cohorts`` identifies the hand-offs for which a rank has just queued requests. If it contains ``None``, the requests are
-        sent at once.
+        Waiting lets one socket write carry all ranks' requests for a prompt. Each rank calls this after queueing, with the IDs of
+        its hand-offs in ``cohorts``. An ID of None sends the requests at once.
         """
         is_due = size <= 1 or None in cohorts
         if not is_due:

@@ -170,10 +170,10 @@ def _explain(error: Exception) -> KvferryError:
 
 
 class _Push:
-    """An outgoing transfer of a rank.
+    """One outgoing KV transfer from an engine rank to a peer.
 
-    ``handoff`` is None until the link is up. All methods except :meth:`end` run under the lock of the rank's hand-off state
-    machines.
+    ``handoff`` is the transfer engine's handle, which is None until the peer is connected. Callers of all methods except
+    :meth:`end` must hold the lock that guards the rank's hand-off state.
     """
 
     handoff: Handoff | None = None

@@ -68,8 +68,8 @@ class RankChannel:
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         while not (request.early or self.exchange.offers.has_offer(request.name)) and self._channel.read():
-            # Read the rank's pending messages first. The rank announced this prompt's KV before the prefill responded, but that
-            # message may still be in the socket.
+            # A decode instance's request for KV can overtake the local prefill rank's message that this KV is available. So if
+            # the KV is unknown, first read the messages that are waiting in the rank's socket.
             pass
         return self.exchange.submit(request, ticket, reply)
 

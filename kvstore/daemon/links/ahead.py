@@ -117,13 +117,18 @@ class _Ahead:
     def __init__(self, connector: _Connector) -> None:
         self._connector = connector
         self._ranks: list[LocalRank] = []
-        self._sidecars: dict[str, _Sidecar] = {}  # The keys are the peers' control addresses.
+        # The schedule of connection attempts for each peer sidecar, by its gRPC address.
+        self._sidecars: dict[str, _Sidecar] = {}
         # For each local transfer engine, the peers that it has connected to in advance. They are counted to limit the links per
         # rank and the file descriptors that such connections use.
         self._linked: dict[Engine, set[NodeAddress]] = {}
 
     def update(self, ranks: list[LocalRank], listing: Iterable[NodeInfo]) -> None:
-        """Start connecting to the peers that are due, and cancel the attempts for peers that have left or changed."""
+        """Connect the local ``ranks`` to the peer sidecars in the directory's ``listing``, before any hand-off needs them.
+
+        A task starts for each peer whose next periodic connection check is due. A running task is cancelled if its peer has left
+        the directory or now has different pools.
+        """
         if ranks != self._ranks:
             self._ranks = ranks
             for sidecar in self._sidecars.values():

@@ -224,9 +224,9 @@ def _time_rounds(write: Callable[[int], float], latency: float, meter: Starvatio
         delay = max(latest.cpu_wait_fraction * seconds, latency)
         min_seconds = min(max(_ROUND_SECONDS / 2, _DELAY_MULTIPLE * delay), _BUDGET_SECONDS / _NUM_ROUNDS)
         if seconds < min_seconds and not is_full:
-            # This write ended too quickly to measure bandwidth, so start over with a larger one, for which it has opened the
-            # congestion window. Discard the earlier samples of this size too: they lasted long enough only because something
-            # delayed them.
+            # This write was too short to measure bandwidth, and has only warmed up the congestion window, so continue with a
+            # larger size. Discard earlier samples of the current size: if they took longer, it was because of a delay and not the
+            # link's speed.
             nbytes = min(int(nbytes * min(2 * min_seconds / seconds, _MAX_GROWTH)), SCRATCH_BYTES)
             rounds = []
             continue

@@ -57,7 +57,10 @@ class Pairings:
         known.num_failures.pop(port, None)
 
     def set_incarnation(self, peer: str, incarnation: str) -> None:
-        """Forget a peer that has restarted, because it may now have other settings or another host."""
+        """Record the random ID of a peer's process (incarnation). If it has changed, forget which ports reach that peer.
+
+        A new ID means that the peer has restarted, possibly with other settings or on another host.
+        """
         known = self._get(peer)
         if known.incarnation not in ("", incarnation):
             known = self._peers[peer] = _Peer()

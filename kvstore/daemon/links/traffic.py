@@ -100,7 +100,8 @@ class TrafficWatch:
         # If fewer than _MIN_BYTES were sent, compute the rate as if that many had been. Latency dominates the time of small
         # transfers, so their true rate would make a healthy link look slow.
         rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds
-        # The lower quartile stands for the usual rate, so that a noisy route causes few probes.
+        # Compare the current rate with the lower quartile of this link's earlier rates. A rate far below that baseline triggers a
+        # probe, so a low baseline avoids needless probes of a link whose speed fluctuates.
         ratio = rate / sorted(history)[len(history) // 4] if len(history) >= _MIN_HISTORY else 1.0
         history.append(rate)
         return ratio

@@ -191,10 +191,10 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # The directory's digest of this pool's keys differs from the local one, so all keys will be reported again. But the
-            # directory ignores reports from a node that it does not list yet, and retrying at once would then loop. So pause if
-            # even a report that started from scratch has mismatched. Also pause after two mismatches in close succession, because
-            # the first report of each retry may be empty, and then matches although it was ignored.
+            # The directory's digest of this pool's block keys differs from the local one, so all keys must be sent again. That
+            # would become a busy loop while the directory does not list this node and ignores its reports. So pause if this
+            # report already began such a resend, or if another mismatch was recent. The second test is needed because a resend
+            # can begin with an empty report, whose digest matches even if it is ignored.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

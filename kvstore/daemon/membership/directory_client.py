@@ -22,7 +22,7 @@ _HTTP_SERVER = "http1.x server"  # gRPC's error contains this text when it has c
 
 class ClosableDirectory(Directory, Protocol):
     async def close(self) -> None:
-        """Close the connections."""
+        """Close the client's connections to the directory."""
 
 
 class GrpcDirectory:

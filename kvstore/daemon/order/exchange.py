@@ -157,8 +157,8 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
-            # A peer is forgotten _FORGET_SECONDS after ``seen_at``. If it was in the previous directory listing, count from now,
-            # because it may have stayed listed until a moment ago.
+            # Peers are forgotten once they have not been seen for _FORGET_SECONDS. Treat every peer of the previous directory
+            # listing as seen now, because it may have stayed in the directory until just before this poll.
             if peer.pools:
                 peer.seen_at = self._now()
             peer.pools = []
@@ -212,9 +212,9 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        # Advance the local clock to the peer's only after the local erases have been sent to that peer. If the local clock was
-        # behind, their timestamps are too low to cover all of the peer's older data. The peer adds the skew that it sees in the
-        # clock reading sent with them, and would see none if the clock had already been advanced.
+        # Advance the local clock to the peer's only now, after sending it the local erases. An erase covers data older than its
+        # timestamp, so one from a lagging clock would miss some of the peer's data. The peer corrects for that lag, which it
+        # measures from the clock reading in the message. Advancing the clock first would hide the lag from it.
         order.clock.observe(update.clock)
         # Save the received erases to disk before responding. If this sidecar crashed and lost them, the sender might no longer be
         # running to send them again.

@@ -87,9 +87,9 @@ class Gate:
 
     @property
     def open_format(self) -> str:
-        """The ID of the set of disk files that the pool has open, made of its first disk directory, model and layout.
+        """An ID for the disk files that the pool has open, or "" if any of its disk directories is out of service.
 
-        It is "" unless all of the pool's disk directories are in service.
+        Each model and KV layout has its own files, so the ID combines those two with the path of the first directory.
         """
         disk = self._node.disk
         is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
@@ -143,10 +143,11 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Update and return the timestamps of the latest put and delete that can no longer be applied to the pool's disk.
+        """Update and return the timestamps of the latest put and the latest delete that the pool's disk has missed for good.
 
-        The sidecar records puts and deletes in fixed-size logs, which may overwrite entries while the disk is closed or out of
-        service. A value on that disk that is older than these timestamps may therefore have been replaced or deleted.
+        The sidecar logs puts and deletes in ring buffers, and removes the outdated values from disk in the background. While the
+        disk is closed or has failed, log entries can be overwritten before that happens. A value on disk that is older than the
+        returned timestamps may therefore be stale.
         """
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
@@ -185,7 +186,10 @@ class Gate:
                 order.record(order.deletes, head, stamp, self.origin)
 
     def read_version(self, key: BlockKey) -> Version | None:
-        """Return the version of the value whose first block is in memory under ``key``, or None if there is no such value."""
+        """Read the version, including the put timestamp, from the header of a value that a client has stored.
+
+        ``key`` is the key of the value's first block. Return None if that block is not in memory or does not start a value.
+        """
         store = self._node.last_generation.store
         if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
             return None
@@ -221,9 +225,10 @@ class Gate:
         return False
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
-        """Discard the prefix or value with these ``keys`` if it was replaced, deleted or erased.
+        """Evict the prefix or client's value with the block ``keys`` from memory if it was replaced, deleted or erased.
 
-        Return False if its outdated first block is still in memory because it is in use, and True otherwise.
+        Return True if no stale copy remains. Return False if its first block is stale but cannot be evicted, because it is in
+        use.
         """
         if not keys or not self.is_dead(keys[0], namespace):
             return True
@@ -246,18 +251,18 @@ class Gate:
             return True
         weights = self._node.last_generation.store.weights
         for floor in self._order.floors:
-            # Without a namespace, assume that any tenant's erase applies. Sidecars of earlier releases name no tenant when they
-            # migrate or replicate blocks.
+            # If the blocks' tenant (namespace) is unknown, assume that an erase of any tenant covers them. Sidecars of earlier
+            # releases do not send the tenant when they migrate or replicate blocks.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
                 why = "it is unreachable or runs an earlier release, so it has not applied an erase"
                 raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
         return False
 
     async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
-        """Return which of ``keys`` to accept from a peer that wants to copy a prefix or value to this pool.
+        """Return which of ``keys`` to accept from a peer that wants to copy a prefix or a client's value to this pool.
 
-        If the pool has another version of the value, the older of the two is dropped. ``stamp`` is the time of the peer's
-        version.
+        ``stamp`` is the time at which the peer's version of the value was put. An older local version is evicted. If a different
+        local version remains, only the first key is returned: the pool already has that block, so nothing is transferred.
         """
         node = self._node
         store = node.generation.store
@@ -283,8 +288,8 @@ class Gate:
             return
         if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
-            # If the disk may have its own version of the value, evict the peer's copy as if for lack of room (NEEDED). An
-            # explicit eviction (ASKED) would delete the disk's version too.
+            # Evict the possibly stale value that the peer has sent. The reason ASKED also deletes the key from disk, whereas
+            # NEEDED affects only memory. Use NEEDED if the disk may have its own version, which may be valid.
             why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
             store.ask(lambda pool, _: pool.evict((key,), why))
         elif version.stamp:
@@ -295,11 +300,11 @@ class Gate:
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
-        """Return whether an older version of the value with these ``keys`` may be on disk outside this pool's open files.
+        """Return whether a put of the value with these ``keys`` may leave an older version on a disk that this pool cannot clean.
 
-        Such a version could be on another local pool's disk, or in files that no pool has open. The caller must then save the new
-        put's record durably, or a crash could bring the old version back. Looking for the old version in the log of puts is not
-        enough, because that log has a fixed size and may have overwritten its entry.
+        That is another local pool's disk, or disk files that no pool has open. Only the put's log record marks such a version as
+        stale, so the caller must sync that record, or a crash could bring the old version back. The log of puts cannot tell
+        whether an older version exists, because it overwrites its oldest entries.
         """
         for pool in self._order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
@@ -321,10 +326,9 @@ class Gate:
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A crash may have lost the records of puts up to ``lost_until``. Distrust a copy from before then, because one of those
-        # puts may have replaced it. But trust it if its own put is still in the log. The sidecar syncs a put's record to disk
-        # before acknowledging it if the log has an earlier put of that key, so the record of a replacement would have survived
-        # the crash.
+        # A crash may have lost the log records of puts up to the time ``lost_until``, so an older value may have been replaced
+        # without a trace. The exception is a value whose own put is still logged: a put that replaces a logged one is always
+        # synced to disk first, so its record would have survived.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage

@@ -254,7 +254,7 @@ async def _remove_dead(node: CachePool, heads: bytearray) -> str:
         record = index.get(head) if (index := disk.index()) is not None else None
         return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
 
-    # Run at least one batch, even an empty one, so that a failed drive is reported.
+    # Call the disk tier at least once, even with no keys to delete, because that call is what reveals a failed drive.
     for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):
         dead = []
         async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
@@ -277,5 +277,8 @@ async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
 
 
 def _count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
-    """Count the distinct keys in ``found`` that are not in ``kept``. Their first eight bytes are enough to tell them apart."""
+    """Count the distinct block keys in the buffers ``found``, excluding those in ``kept``.
+
+    Only the first eight bytes of each key are compared, which is enough to tell keys apart.
+    """
     return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))

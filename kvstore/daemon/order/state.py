@@ -59,26 +59,29 @@ class OrderedPool(Protocol):
 class Order:
     """One sidecar's record of the fleet's puts, deletes and erases, which decides what data is stale. Event loop only.
 
-    A *stamp* is a timestamp on the clock that all sidecars keep in step. A *change* records one put or delete, in a bounded log.
-    A *floor* records an erase: it invalidates all older data in its scope, such as a tenant or a model.
+    Clients put and delete single values. These operations are logged in ring buffers, with timestamps from a clock that all
+    sidecars keep in step. An erase invalidates all older data in a scope, such as a tenant or a model.
 
     Attributes:
-        puts: The latest puts in the fleet.
-        deletes: The latest deletes, including that of the old version when a value is replaced. Puts cannot push them out of this
-            log.
-        late: Changes from peers that arrived after those two logs had already overwritten or lost newer ones. They are neither
-            saved nor relayed.
-        log_id: The stamp at which the logs got their first change, or 0. It identifies them to peers across restarts.
+        puts: The log of the latest puts in the fleet.
+        deletes: The log of the latest deletes, including that of the old version when a value is replaced. It is separate so that
+            frequent puts cannot overwrite them.
+        late: The log of peers' puts and deletes that are older than what the two main logs still cover. It is neither saved nor
+            forwarded to other peers.
+        log_id: The ID by which peers recognize these logs across restarts. It is the time of the first insertion, or 0 before
+            that.
         version: A counter that rises whenever this state changes.
-        last_recorded: The stamp of the latest put or delete that this process has made.
-        lost_until: A crash may have lost the records of this sidecar's puts up to this stamp.
-        disk_gaps: For each pool's disk files of one model and layout, which changes the logs overwrote before those files had
-            applied them.
-        erased_at: For a floor's scope, the monotonic time up to which blocks that were copied into memory count as erased.
-        issued_by: For a floor's scope, the latest monotonic time at which the erase can have been issued.
-        on_floor: Called without arguments after the floors have changed.
-        reporters: Each returns one tier's progress in erasing what a floor covers.
-        storage: Saves this state. It and ``exchange``, which shares the state with peers, are None unless a sidecar sets them.
+        last_recorded: The timestamp of the latest put or delete that this process has made.
+        lost_until: The timestamp up to which a crash may have lost the records of this sidecar's puts.
+        disk_gaps: For each set of disk files, the latest log entries that were overwritten before the values that they outdate
+            were removed from those files. Older values in those files may be stale.
+        erased_at: For each erased scope, the local monotonic time at which the erase took effect. Blocks that were copied from
+            another tier or a peer until then count as erased.
+        issued_by: For each erased scope, an upper bound on the local monotonic time at which the erase was issued.
+        on_floor: Callbacks that run after an erase has been recorded.
+        reporters: One callback for each storage tier, which returns that tier's progress with a given erase.
+        storage: Saves this state to files. It is None outside a sidecar.
+        exchange: Shares this state with peers. It is None outside a sidecar.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -127,12 +130,14 @@ class Order:
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
-        """Return the record of which puts and deletes were never applied to a set of disk files, and create it if needed.
+        """Return the tracker of the puts and deletes that the disk files ``name`` have missed, and create it if needed.
 
-        ``name`` identifies the set: one pool's files for one model and layout. If the sidecar has loaded all of its saved state
-        and found no record for these files, it has never written a timestamped value to them. No earlier put or delete then needs
-        applying, so the new record starts as up to date. If some saved state is still unread, the record starts with nothing
-        applied.
+        ``name`` identifies one pool's files for one model and layout. Files that have missed a put or delete may hold a stale
+        value.
+
+        A new tracker normally starts as up to date, because files that the sidecar's saved state does not mention hold no
+        timestamped values. If part of that state is still unread, the tracker assumes instead that no put or delete has been
+        applied to the files.
         """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
@@ -163,9 +168,10 @@ class Order:
             self.notify()
 
     def may_have_closed_copy(self) -> bool:
-        """Return whether disk files that no pool has open may hold valid values that the log of puts does not list.
+        """Return whether disk files that no pool has open may hold a client's value whose put is no longer logged.
 
-        That is possible only once the fixed-size log has begun to overwrite its oldest entries.
+        A new put could then replace that value without the sidecar noticing. This is possible only once the fixed-size log of
+        puts has begun to overwrite its oldest entries.
         """
         if not self.puts.horizon:
             return False
@@ -231,18 +237,18 @@ class Order:
         return int((self._now() - self.issued_by[floor.scope]) * SECOND)
 
     def learn(self, floor: Floor, lead: int = 0, age: int = 0) -> None:
-        """Apply an erase that another sidecar has issued.
+        """Record the erase ``floor``, which another sidecar has issued, so that the local data that it covers becomes invalid.
 
-        ``lead`` is the nanoseconds by which the local clock is ahead of the sender's.
+        ``lead`` is how far the local clock is ahead of the sender's, and ``age`` is how long ago the erase was issued, both in
+        nanoseconds.
         """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # Data in the erase's scope counts as erased if this sidecar stored it before ``cutoff``. That is normally the current
-        # time, because a block that was copied from another tier after the erase was issued may hold older data.
-        #
-        # In two cases the cutoff is the time at which the erase was issued. A client's remove_all deletes only values, and their
-        # copies keep the time of the original put. And while one of this sidecar's saved state files is unread, the erase may be
-        # one that it applied long ago, so a cutoff of now would discard all the valid data stored since.
+        # The erase invalidates the data that this sidecar stored before ``cutoff``. That is normally now, because even a block
+        # stored after the erase was issued may be a copy of erased data. Use the time of issue instead in two cases.
+        # 1. The erase is a client's remove_all. It deletes only clients' values, whose copies keep their original timestamps.
+        # 2. A saved state file is still unread. The sidecar may then have applied this erase before it restarted, and a cutoff of
+        # now would discard all valid data stored since.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

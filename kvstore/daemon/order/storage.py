@@ -1,7 +1,8 @@
-"""Keeps a sidecar's erase records (floors) and its logs of puts and deletes (changes) across restarts.
+"""Saves a sidecar's records of erases, puts and deletes to files, so that stale data stays invalid after a restart.
 
-Every disk directory has a full copy, which a thread of its own writes, so that a drive can fail or hang. The socket directory has
-the floors and the sidecar's own latest changes. Those reach its page cache before they are acknowledged, so they outlive a crash.
+Every disk directory gets a full copy, each written by its own thread, so that one failed or hung drive does not block the others.
+The directory of the sidecar's Unix sockets also gets the erases, and this sidecar's latest puts and deletes. Those are written to
+the page cache before the client gets its response, so they survive a crash of the process.
 """
 
 from __future__ import annotations
@@ -50,11 +51,12 @@ class _Copy:
     """Tracks what is saved in one directory: a state file with the erase records, and a log file of puts and deletes.
 
     Attributes:
-        is_ours: The sidecar has locked the directory, and may write to it.
-        ends: The position in the in-memory logs of puts and of deletes up to which the copy is durable.
-        log_bytes: The size of the log file, or 0 if it must be written afresh.
-        lease_end: The timestamp, as saved in the log file, until which puts may be acknowledged before their records are synced.
-        summary: A summary of the state that was last written. The state file is rewritten when the current one differs.
+        is_ours: Whether the sidecar has locked the directory, and may write to it.
+        ends: The positions in the in-memory logs of puts and of deletes up to which entries are synced to the log file.
+        log_bytes: The size of the log file, or 0 if it must be rewritten from the start.
+        lease_end: The saved time until which the sidecar may acknowledge puts without syncing their records. After a crash, it
+            tells the next process which records may be lost.
+        summary: A snapshot of the state at the last write of the state file, to detect when that file is out of date.
     """
 
     directory: Path
@@ -82,9 +84,9 @@ class RecentChanges:
         self._slots = [0, 1]
 
     def resume(self, slots: Rows) -> None:
-        """Set the ring file's write positions to just after the last put and delete that the previous sidecar process recorded.
+        """After a restart, continue writing the on-disk ring buffer of puts and deletes where the previous process stopped.
 
-        ``slots`` has the positions of that process's records in the file, oldest first.
+        ``slots`` has the positions of the existing records in that file, oldest first.
         """
         for parity in (0, 1):
             if len(used := slots[slots % 2 == parity]):
@@ -132,7 +134,9 @@ class Storage:
         self._merging = asyncio.Lock()
         self._is_loaded = False
         self._earlier_lease_end = 0
-        # The log file in the socket directory has received every put and delete from this timestamp on.
+        # The timestamp of the oldest put or delete in the log that the previous sidecar process left in its socket directory. A
+        # crash of that process has lost none of its later records. It is MAX_STAMP if there is no such log, or the host has
+        # rebooted.
         self._recent_since = MAX_STAMP
         self._swept_version = -1
 
@@ -216,8 +220,8 @@ class Storage:
     async def save_last(self, swept_version: int) -> None:
         """Save the records of puts, deletes and erases one last time, at a clean shutdown.
 
-        ``swept_version`` is the value that the erase list's change counter had when the disks finished removing erased data, or
-        -1. If the counter still has that value, the saved state says that no erased data is left on the disks.
+        ``swept_version`` is the version of the list of erases that all disks have fully applied, or -1 if there is none. If no
+        erase has been added since, the saved state notes that the disks hold no erased data.
         """
         order = self._order
         order.lease.last_put = 0
@@ -412,8 +416,9 @@ class Storage:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
-        # A rewritten log file lacks the puts and deletes that the in-memory logs have overwritten. First save their latest
-        # timestamps in the state file, so that a restarted sidecar knows what is missing.
+        # The log file is about to be rewritten from the in-memory ring buffers, which have already dropped their oldest puts and
+        # deletes. Save the state file first: it has the timestamp of the newest dropped entry, which tells a restarted sidecar
+        # how far back the log is complete.
         if not offset and any(each.horizon for each in order.logs):
             copy.summary = None
             await self._write_state(copy)

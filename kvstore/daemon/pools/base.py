@@ -108,8 +108,8 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
         loop.call_soon_threadsafe(session.end, error)
 
     reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    # If the engine allocates its own blocks, its connector reports written KV pages to this reader only if it is from an earlier
-    # kvferry release. So start the reader's thread only on first use, to avoid an idle thread with current connectors.
+    # Start the thread that reads the worker's reports of written KV pages lazily if the engine allocates its own blocks, as vLLM
+    # does. Only connectors of earlier kvferry releases send such reports for these engines, so the thread would usually be idle.
     reader.starts_on_use = worker.gives_blocks
     session = WorkerSession(number, worker, reader, loop.create_future())
     try:
@@ -219,8 +219,8 @@ class BasePool:
         self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
         # The pending result of a thread that is closing the previous model's state or growing the pool's memory.
         self._pending: asyncio.Future[None] | None = None
-        # Whether the pool may have no memory, so that the next attachment must allocate it. Growing frees the old memory first,
-        # so this stays True after a failure to grow.
+        # True if the pool's shared memory may be missing, in which case it is allocated when the next worker attaches. That can
+        # happen when enlarging the pool fails, because the old memory is freed before the new is allocated.
         self._may_lack_arena = False
         self._num_sessions = 0
         # The closed readers of the shared-memory rings in which workers, now detached, reported their written KV pages. They are

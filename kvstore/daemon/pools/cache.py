@@ -71,7 +71,8 @@ class CachePool(BasePool):
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
-        # Register the pool with the sidecar's record of puts and deletes only now, because opening its tiers can fail.
+        # Add the pool to the sidecar-wide list that is checked for stale values only after its disk and object tiers have opened.
+        # A pool that fails to open is then not left in that list.
         self.order.pools.append(self.gate)
 
     def describe(self) -> NodeInfo:

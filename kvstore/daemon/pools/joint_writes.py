@@ -113,7 +113,10 @@ class JointWrites:
         return write
 
     def _is_held(self, write: _Write) -> bool:
-        """Return whether a write still has its blocks. The pool releases them when its last worker leaves."""
+        """Return whether the blocks that several ranks are writing together are still allocated.
+
+        The pool frees them when its last worker detaches.
+        """
         return self._node.serves(write.store) and bool(write.store.blocks_of(write.owner))
 
     def _expire(self, write: _Write) -> None:

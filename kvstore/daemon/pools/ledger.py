@@ -201,9 +201,10 @@ class GrantLedger:
         return changed
 
     def _execute(self, commands: Iterable[Command]) -> list[GrantId]:
-        """Execute state machine commands, and return the IDs of the incoming transfers whose state has changed.
+        """Run the commands of the state machine for incoming transfers, such as opening or closing memory for a peer's writes.
 
-        A failed transfer's blocks are kept from reuse until no write can reach them.
+        Return the IDs of the transfers whose state has changed. A failed transfer's blocks are kept from reuse until no write can
+        reach them.
         """
         changed = []
         for command in commands:

@@ -42,7 +42,7 @@ class Mappings:
         self._num_expected += 1
 
     def leave(self, membership: int) -> None:
-        """Record that an engine has left the shared pool, and can no longer get blocks."""
+        """Record that the engine with the number ``membership`` has left, so that it is no longer expected to map the pool."""
         self._waiting.discard(membership)
 
     @contextmanager

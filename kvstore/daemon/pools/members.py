@@ -86,7 +86,10 @@ class Members:
                 self._drop(engine.membership, session)
 
     def require(self, owner: OwnerId) -> None:
-        """If the engine behind ``owner`` has left the pool, release that owner's blocks and raise PeerUnavailableError."""
+        """Check that the engine whose number is part of the block owner ID ``owner`` is still attached to the pool.
+
+        If it is not, release that owner's blocks and raise PeerUnavailableError.
+        """
         membership = membership_of(owner)
         if membership and all(engine.membership != membership for engine in self._engines.values()):
             if self._node.session_or_none is not None:
@@ -117,7 +120,8 @@ class Members:
     def _is_of(self, owner: OwnerId, membership: int) -> bool:
         """Return whether the blocks of ``owner`` belong to the departing engine with the number ``membership``.
 
-        Requests' owner IDs that contain no engine's number are attributed to the last engine that leaves.
+        An owner ID normally contains its engine's number. Those of prefill and decode requests do not, so they match only once no
+        engine is left in the pool.
         """
         is_unnamed = owner in (prefill_owner(request_of(owner)), decode_owner(request_of(owner)))
         return membership_of(owner) == membership or (is_unnamed and not self._engines)

@@ -271,13 +271,20 @@ class Store:
             return True
 
     def lift_fence(self, owner: OwnerId) -> None:
-        """Free the blocks of a worker that can no longer access them, unless a peer may still read them."""
+        """Free the blocks of ``owner`` that were kept from reuse because a detached worker could still access them.
+
+        Call this once that worker has lost its access. The blocks stay reserved if a peer may still be reading them.
+        """
         with self._lock:
             if not self._fences.pop(owner):
                 self._ledger.leave_quarantine(owner)
 
     def evict(self, keys: Collection[BlockKey]) -> int:
-        """Evict ``keys`` and their descendants, except hard-pinned blocks and those that a current owner holds."""
+        """Evict the blocks ``keys`` and their descendants in the prefix tree, and return the number evicted.
+
+        Blocks stay if they are in use or have a hard pin, which forbids eviction. Use by a detached worker does not keep a block
+        cached.
+        """
         return self.ask(lambda pool, _: pool.evict(keys) + pool.unlink(keys, self._fences))
 
     def worker_left(self, error: KvferryError) -> None:
@@ -294,7 +301,10 @@ class Store:
     # The following methods look up and lease cached blocks.
 
     def ask(self, question: Callable[[BlockPool, float], T]) -> T:
-        """Call ``question(pool, now)`` under the lock and return its result. It may pin or evict blocks."""
+        """Call ``question`` with the block allocator and the current time under the store's lock, and return its result.
+
+        The callback may also modify the allocator, for example to pin or evict blocks.
+        """
         with self._lock:
             self._pool.pass_time(now := self._clock.now())
             return question(self._pool, now)
@@ -361,9 +371,10 @@ class Store:
     # The following methods manage grants, which let a peer write blocks.
 
     def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
-        """Allocate blocks for a whole prompt and let one peer write them until the deadline.
+        """Allocate blocks for a whole prompt, and allow one peer to write them until the request's timeout.
 
-        ``prefills_here`` reserves half of the pool for local prefill.
+        Set ``prefills_here`` if this node also runs prefill. Concurrent incoming transfers are then limited to half of the pool,
+        so that prefill still finds free blocks.
 
         Raises:
             OutOfBlocksError: The pool has no room.
@@ -416,8 +427,8 @@ class Store:
                 raise refuse_receive(request, f"{error.what}: {error.why}") from None
             try:
                 return self._ledger.create(request.request, blocks, request.tokens, cached, deadline, every)[0]
-            # The blocks to be written were validated above, so this error is about the block IDs of the cached prefix. Report it
-            # as the caller's mistake.
+            # The request has a duplicate or out-of-range block ID. claim() has checked only the blocks to be written, and not
+            # those of the cached prefix. This is invalid input and not a bug, so convert the InternalError.
             except InternalError:
                 self._pool.release(owner)
                 why = f"it names a block twice, or one outside the pool of {self.layout.blocks}"
@@ -482,7 +493,8 @@ class Store:
     def expire(self, read: Collection[OwnerId] = ()) -> float | None:
         """Free the blocks of expired incoming transfers and leases, and return the seconds until the next deadline, or None.
 
-        Peers are still reading the blocks of the owners in ``read``, so those blocks are kept from reuse instead.
+        ``read`` lists the owners whose blocks are still being sent to a peer. If such an owner expires, its blocks are kept from
+        reuse instead of freed.
         """
         with self._lock:
             now = self._clock.now()
@@ -570,7 +582,7 @@ class Store:
         return owner
 
     def _placed(self, holding: Holding) -> Holding:
-        """Return ``holding``, the status of one request's blocks, with the request's stage and incoming transfer if known."""
+        """Add a request's stage (prefill, hand-off or decode) and the ID of its incoming transfer to its status entry."""
         owner = holding.owner
         grant = (
             self._ledger.unadopted[owner].grant if owner in self._ledger.unadopted else self._ledger.quarantines.grant_of(owner)

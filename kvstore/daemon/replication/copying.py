@@ -79,8 +79,8 @@ def receiving(
 ) -> Iterator[Ticket]:
     """Allocate the blocks of ``keys`` that this pool lacks, and yield the ticket that lets a peer write them.
 
-    ``is_source_current`` says whether the records of deletes and erases were exchanged with that peer. If not, a value that may
-    be stale is dropped on arrival.
+    ``is_source_current`` says whether the sidecar has synchronized its records of deletes and erases with that peer. If it has
+    not, the peer may send a client's value that was already deleted, so a value too old to check is dropped on arrival.
 
     Raises the errors of :meth:`CachePool.open_grant`, such as OutOfBlocksError if the pool has no room.
     """

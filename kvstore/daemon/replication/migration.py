@@ -70,7 +70,8 @@ class Migration:
     async def run(self) -> None:
         """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
         try:
-            _ = self._node.generation  # Stop the migration if no worker is attached, in which case reading ``generation`` raises.
+            # This property is read only because it raises if no worker is attached, which ends the migration.
+            _ = self._node.generation
             for tries_left in reversed(range(_TRIES)):
                 if await self._try_successors():
                     return

@@ -45,10 +45,10 @@ _MAX_READS = 2 * _MAX_PEERS
 # The total time for all peer reads of one prompt. It ends before the restore's own timeout, so that the failure is attributed to
 # the slow peer.
 _MAX_SECONDS = RESTORE_SECONDS - 1.0
-# A read's timeout is this base latency plus its size at the lowest useful throughput.
+# The timeout of a read from a peer is this fixed time, plus the time that its bytes take at the lowest acceptable throughput.
 _BASE_SECONDS = 0.5
 _SLOWEST_BYTES_PER_SECOND = 200e6
-# Cooldown for an unresponsive peer, which gives its directory entry time to expire.
+# How long an unresponsive peer is skipped as a source of blocks. If it has crashed, its directory entry can expire meanwhile.
 _COOLDOWN_SECONDS = 3.0
 
 
@@ -81,10 +81,12 @@ class StripedRead:
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
-        """Keep a received range of blocks until it can be cached.
+        """Keep a range of blocks that a peer has sent until all earlier ranges of the prefix have arrived and it can be cached.
 
-        The range starts at index ``first`` of the prefix, and ``there`` is the number of its leading blocks that were already
-        cached. Closing ``held`` releases its blocks.
+        Args:
+            first: The index of the range's first block in the prefix.
+            there: The number of the range's leading blocks that were already cached locally, and so were not sent.
+            held: Releases the range's blocks when it is closed.
         """
         self._parts[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
@@ -200,9 +202,9 @@ class PeerReader:
             # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
             if num_missing:
                 peer = stripe.peer
-                # ``saved`` tells the peer how much prefill time each block saves here. The peer serves blocks from its disk only
-                # if reading them takes less than that. It can restore from disk only if it is given all keys from the prompt's
-                # first block on, so for any other range send 0, which limits it to the blocks in its memory.
+                # ``saved`` is the prefill time in seconds that each fetched block saves. The peer reads blocks from its disk only
+                # if that takes less, so 0 restricts it to its memory. Send 0 for a range that starts mid-prompt, because a disk
+                # read needs all keys from the prompt's first block on.
                 saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)

@@ -229,9 +229,10 @@ class HotPrefixTracker:
         self._reads: deque[_Read] = deque(maxlen=_MAX_READS)
 
     def was_read(self, reader: NodeId, keys: Sequence[BlockKey], had: int, now: float, *, busy: bool) -> HotPrefix | None:
-        """Record that ``reader`` fetched ``keys[had:]``, and return the longest prefix that became hot, if any.
+        """Record that the peer ``reader`` has fetched the prefix ``keys``, of which it already had the first ``had`` blocks.
 
-        A read counts towards a prefix only if the reader lacked at least half of that prefix.
+        Return the longest prefix that has now been read often enough to be replicated, or None. A read counts towards a prefix
+        only if it transferred at least half of that prefix.
         """
         while self._reads and now - self._reads[0].at >= IDLE_SECONDS:
             self._reads.popleft()

@@ -162,7 +162,10 @@ class Relay:
         self._written.put_nowait(there * self._pool.store.layout.block_tokens)
 
     async def sent(self) -> HandoffReport | None:
-        """Wait for the transfer and return its report, or return None if the restore was incomplete."""
+        """Wait until the blocks have been sent to the peer, and return the transfer's report.
+
+        Return None at once if not all of the requested blocks could be read from disk.
+        """
         if self._sending is None or self._num_ready < self._num_blocks:
             return None
         return await self._sending

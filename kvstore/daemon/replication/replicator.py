@@ -105,8 +105,8 @@ class Replicator:
         if info is None or wanted.node == here:
             others = ", ".join(sorted(listing.keys() - {here})) or "none"
             raise InvalidRequestError(f"there is no other node {wanted.node!r}", why=f"known nodes: {others}", field="node")
-        # Check that the target has a compatible model and layout. A target without an attached worker announces neither, so skip
-        # the check. Such a target rejects the copy itself when it gets the request.
+        # Check that the target node's model and KV layout are compatible. The directory lists them only while a worker is
+        # attached there. Without a worker, the target itself rejects the copy.
         if info.worker is not None:
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))

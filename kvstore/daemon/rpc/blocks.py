@@ -102,7 +102,8 @@ class BlocksService:
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
             blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, key.hex(), wanted.pin))
-            # A prefix that is only on disk has no pinned blocks in memory, so count its blocks on disk instead.
+            # The response gives the number of unpinned blocks. If the prefix is only on disk, memory had none, so report its
+            # length on disk.
             if keeper and not wanted.pin and keeper.forget(key) and not blocks:
                 blocks = len(await Catalog(self._view_pool()[0], self._index()).find_chain(key.hex()))
             if keeper:
@@ -127,7 +128,9 @@ class BlocksService:
         extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
         blocks = 0
-        if wanted.keep_disk:  # Evict as if for lack of room, because an explicit eviction would remove the blocks from disk too.
+        # To keep the disk copies, give lack of memory (NEEDED) as the reason for the eviction. The disk tier deletes its copy of
+        # a block that is evicted by request.
+        if wanted.keep_disk:
             blocks = self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
         elif isinstance(self._node, CachePool):
             blocks = await self._node.delete(keys)

@@ -67,8 +67,9 @@ _ARENA_REGION = 0
 # The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
 _MAX_LISTED_HEADS = 1 << 15
 _LIST_NODES_SECONDS = 1.0
-# A Lease call that lacks free blocks waits only for blocks that others have held for less than this. Blocks that have been held
-# for longer may never be freed, or their holders may be waiting for this very call.
+# A client's read (Lease RPC) may have to wait for free blocks to restore its prefix into. Blocks that have been in use for longer
+# than this are not waited for, and the read is shortened instead: their holder may never free them, or may itself be waiting for
+# this read.
 _LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 
@@ -266,9 +267,9 @@ class CacheServices:
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            # A client replaced the value while this call was waiting. The other blocks were looked up from the old version's
-            # header, so they do not belong to the new version. Return only the first block, whose new header tells the reader
-            # which blocks to request.
+            # Another client replaced the value during this read. A value's first block has a header that determines the keys of
+            # its other blocks, so the ones found here belong to the old version. Return only the first block, from whose new
+            # header the reader can request the right ones.
             return held.blocks[:1]
         return held.blocks
 
@@ -374,7 +375,11 @@ class CacheServices:
                 yield progress
 
     def _avoid_erased(self, request: Acquire) -> Acquire:
-        """Return the request, with its keys removed if they would hit erased blocks that are still in use, so that it misses."""
+        """Keep a request from hitting erased blocks, by evicting them before it looks up its prefix.
+
+        If they are in use and cannot be evicted, return a copy of the request without block keys, which forces a cache miss.
+        Otherwise return the request unchanged.
+        """
         node = self._node
         return request if not node.order.floors or node.gate.clear(request.keys, request.namespace) else replace(request, keys=())
 
@@ -463,9 +468,10 @@ class CacheServices:
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
-        """If a Lease reads a hybrid model's sliding window or recurrent state, link those blocks to the prefix that they follow.
+        """While a client reads a hybrid model's sliding window or recurrent state, record which prefix those blocks belong to.
 
-        Blocks that are restored within this context get the link as they are cached, so that the disk records it too.
+        ``request.after`` is the last key of that prefix, or None for an ordinary read. Blocks that are restored within this
+        context are cached under that key in the prefix tree, so that the disk tier saves the relation too.
         """
         store = self._node.generation.store
         keys = request.keys

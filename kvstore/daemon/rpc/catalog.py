@@ -94,9 +94,9 @@ class Catalog:
         return prompts.evictable(chain, last.hex(), self._count_children)
 
     async def find_extras(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the keys of SGLang's sliding-window and recurrent-state blocks for the KV blocks ``firsts`` and descendants.
+        """Return the keys of the sliding-window and recurrent-state blocks that SGLang has stored alongside some KV blocks.
 
-        ``firsts`` need not be stored.
+        Those KV blocks are ``firsts``, whether or not they are still cached, and all their descendants in the prefix tree.
         """
         if not firsts:
             return []
@@ -118,11 +118,11 @@ class Catalog:
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the keys of a hybrid model's sliding-window and recurrent-state blocks to evict with the KV blocks ``firsts``.
+        """Return the sliding-window and recurrent-state blocks that become useless once the KV blocks ``firsts`` are evicted.
 
-        These are the blocks in memory that serve only prefixes which contain one of ``firsts``. Evicting the descendants of
-        ``firsts`` in the prefix tree would miss some of them, because a window that overlaps a shorter prefix's window is linked
-        under that shorter prefix.
+        A hybrid model stores such blocks for the end of a prefix. The result has the keys of those in memory that no surviving
+        prefix needs. Walking the prefix tree down from ``firsts`` would miss some: overlapping windows share blocks, so a long
+        prefix's window may hang under a shorter prefix.
         """
         tails = dict(self._pool.tree.tails) if firsts else {}
         boundaries = await self._select_descendants(firsts, list(tails))
@@ -264,10 +264,10 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Map the block key ``first`` to the key of an ordinary KV block. An ordinary block's key maps to itself.
+        """Return the key of the nearest ordinary KV block, starting at ``first`` and following parent links.
 
-        For a block of a hybrid model's sliding window or recurrent state, return the last key of the prefix that it belongs to,
-        or None if that is unknown.
+        This skips the blocks of a hybrid model's sliding window or recurrent state, and so finds the end of the prefix that they
+        belong to. Return None if the links are broken.
         """
         key: BlockKey | None = first
         passed: set[Block] = set()
@@ -300,7 +300,10 @@ class Catalog:
         return depth
 
     async def _select_descendants(self, firsts: Collection[BlockKey], keys: Sequence[BlockKey]) -> set[BlockKey]:
-        """Return ``firsts``, and those of ``keys`` and their ancestors that descend from a key in ``firsts``."""
+        """Return the set of blocks that lie at or below one of the blocks ``firsts`` in the prefix tree.
+
+        Besides ``firsts`` themselves, only ``keys`` and their ancestors are examined.
+        """
         descends = dict.fromkeys(firsts, True)
         async for batch in _slice(keys):
             for key in batch:

@@ -82,8 +82,8 @@ class Outcomes:
             request.number,
             request.first_block,
         )
-        # If the same ranks have already requested this part of the KV under this name, a new hand-off is reusing the name.
-        # Discard the old hand-off's answers.
+        # Within one hand-off, each pair of ranks requests each segment of the prompt only once. A duplicate therefore means that
+        # a new hand-off has reused the name, so discard the results recorded for the old one.
         if (answers := self._answers.get(request.name)) is None or key in answers:
             answers = self._answers[request.name] = {}
         if ticket is not None:
@@ -197,7 +197,7 @@ class ConnectorService:
         rank.channel = RankChannel(sock, marks, rank.info, node, max_staged, self._peers, self._log, count_siblings, self._ticker)
 
     def list_ranks(self) -> list[LocalRank]:
-        """Return the attached ranks."""
+        """Return the address, KV layout and transfer engines of each engine rank that is attached to this sidecar."""
         ranks = []
         for node in (rank.node for rank in self._list_attached()):
             session = node.session

@@ -15,7 +15,8 @@ READ_OVERHEAD_SECONDS = 0.005
 """Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
 
 _WEIGHT = 0.25  # The weight of the newest sample in the moving averages.
-# A source's estimate decays each time it is skipped, so that a source that was slow once is tried again.
+# A peer's or tier's estimated read time is multiplied by this whenever it is skipped as too slow, so that it is eventually
+# retried.
 _DECAY = 0.98
 _MAX_PEERS = 256
 # The maximum number of prefills being timed. The oldest is dropped, such as that of a client that has crashed.
@@ -132,12 +133,12 @@ class ReadCounters:
         self._blocks: Counter[tuple[str, Path | None]] = Counter()
 
     def complete(self, path: Path, blocks: int) -> None:
-        """Count a successful read."""
+        """Count a successful read of ``blocks`` blocks from a peer over the transport ``path``."""
         self._reads[_COMPLETE, path] += 1
         self._blocks[_COMPLETE, path] += blocks
 
     def failed(self, reason: Reason) -> None:
-        """Count a failed read."""
+        """Count a read from a peer that has failed for ``reason``."""
         self._reads[reason.value, None] += 1
 
     def counts(self) -> tuple[ReadCount, ...]:

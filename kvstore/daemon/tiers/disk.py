@@ -65,7 +65,7 @@ _EVICTION_SECONDS = 2.0
 _CLOSE_SECONDS = 3.0
 _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 60.0
-# Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
+# How long clients' reads wait for the disk tier to open its files and load its index. After that, they get cache misses.
 _MAX_OPEN_SECONDS = 20.0
 # For this long after the tier has begun to load its index, a restore waits for index entries that have not been read yet, instead
 # of missing.
@@ -75,9 +75,15 @@ _MAX_READ_KEYS_SECONDS = 10.0
 class DiskTier:
     """Writes one pool's cached blocks to disk, and restores them on a cache miss. Event loop only.
 
-    It takes ownership of the locked directories ``folder`` and ``more_folders``, and uses ``nbytes`` in each. ``folder`` is None
-    if every drive hangs. ``failed`` maps each directory that could not be locked to the cause. The attribute ``directories``
-    lists all paths, including the failed ones.
+    Args:
+        folder: The first working disk directory, or None if every drive hangs. The caller has locked it, and the tier takes over
+            the lock.
+        nbytes: The disk space to use in each directory.
+        more_folders: The other working directories, likewise locked.
+        failed: The error message for each directory that could not be locked.
+
+    Attributes:
+        directories: The paths of all directories, including the failed ones.
     """
 
     def __init__(
@@ -188,9 +194,9 @@ class DiskTier:
                 self._blocks.keep(key, level)
 
     async def delete(self, keys: Collection[BlockKey]) -> int | None:
-        """Remove ``keys`` and their descendants from disk unless they are in memory.
+        """Remove the blocks ``keys`` and their descendants from disk, except those that are still cached in memory.
 
-        Returns the count, or None if a directory is out of service and may therefore still have them.
+        Return the number removed, or None if a disk directory is out of service and may therefore still have some.
         """
         if self._is_disabled or self._drives.is_only_drive_hung or (self._is_stalled and self._blocks is not None):
             return None
@@ -206,10 +212,10 @@ class DiskTier:
         return bool(self._get_roots().find_directories(root, min_stamp))
 
     async def erase(self, root: BlockKey) -> None:
-        """Durably remove the block ``root``, the first of a prefix or of a client's value, from disk unless it is also in memory.
+        """Durably remove a prefix or a client's value from disk, given the key ``root`` of its first block.
 
-        One call covers all working directories, but at most one that is out of service. Repeat it until :meth:`may_have` reports
-        that no directory can have the block.
+        Evict it from memory first, or the working directories keep it. A call cleans all working disk directories, but tries only
+        one of those that are out of service, so repeat it until :meth:`may_have` returns False.
 
         Raises PeerUnavailableError if a directory that may have the block cannot be written.
         """
@@ -309,9 +315,9 @@ class DiskTier:
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # The disk index is still loading, so the first missing block may just not be indexed yet. Retry the restore once
-                # that block's entry has been loaded. If the retry stops at the same block, the block is corrupt, or was refused
-                # because the rest of the index may list a newer version. The next retry then waits for the whole index.
+                # The restore stopped early while the disk index was still loading, so retry once the missing block's index entry
+                # has been read. If it stops at the same block twice, wait for the whole index instead: that block is either
+                # corrupt, or cannot be served until it is certain that the index has no newer version.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
@@ -391,8 +397,8 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
-        # Before sweeping the disk, wait until the values that a client's remove_all has deleted are evicted from memory. Until
-        # then such a value can still be written to disk, and its disk slots are freed only by that eviction.
+        # If a client has deleted all its values (remove_all), wait for them to leave memory before erasing them from disk. A
+        # value that is still in memory keeps its disk space, and could be written to disk again.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
@@ -414,7 +420,7 @@ class DiskTier:
         return self._roots
 
     def _measure_opening(self) -> float:
-        """Return the seconds for which the tier has been opening."""
+        """Return the seconds since the disk tier began to open its files and load its index, or 0 if it is not doing that now."""
         return 0.0 if self._opening_since is None else asyncio.get_running_loop().time() - self._opening_since
 
     def _abort_restores(self, owner: OwnerId | None = None) -> None:

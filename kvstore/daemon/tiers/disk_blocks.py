@@ -208,8 +208,9 @@ class DiskBlocks:
         if self._floors and (num_live := self._floors.count_live(records, namespace)) < len(records):
             if self.state is IndexState.OPEN:
                 self._forget_erased([each for each in records if not self._floors.count_live((each,), namespace)])
-                # The request's tenant was erased, but these disk records name no tenant, so the background sweep for erased data
-                # skipped them. Now that they are dropped, repeat the sweep so that it zeroes their bytes.
+                # These blocks were written to disk without a tenant ID, so the background erase could not match them. This
+                # request has revealed that they belong to an erased tenant. Run the background erase again, so that it zeroes
+                # their bytes.
                 if not records[num_live].tenant:
                     self._floors.sweep_again()
             del records[num_live:]
@@ -233,8 +234,8 @@ class DiskBlocks:
             """
             if first or (version := read_version(self._arena, self.store.layout, block)) is None:
                 return True
-            # A value has no put timestamp if an earlier kvferry release stored it, as after a downgrade. Give it the time at
-            # which it was written to disk.
+            # Earlier kvferry releases stored values without the put timestamp that is needed to detect stale versions. For such a
+            # value, use the time at which it was written to disk.
             if not version.stamp and records[0].turn > MIN_STAMP:
                 write_stamp(self._arena, self.store.layout, block, records[0].turn)
             return not may_be_outdated
@@ -325,7 +326,7 @@ class DiskBlocks:
 
     @contextlib.asynccontextmanager
     async def pause_writes(self) -> AsyncIterator[None]:
-        """Wait for the writes in flight, and start no others within this context."""
+        """Wait for the disk writes in flight to finish, and start no new ones until this context exits."""
         async with self._placing:
             while self.index.is_writing:
                 self._slot_unlocked.clear()
@@ -360,9 +361,9 @@ class DiskBlocks:
     def _note_removal(self, record: Record) -> None:
         if self._floors and self.state is IndexState.OPEN:
             self._floors.note_removal(record)
-        # Until the index file is synced, a crash could undo the removal of a prefix's or value's first block, and bring a deleted
-        # value back. Remember the removal, so that the disk still counts as possibly having the block until then. That is not
-        # needed while the index loads, because loading ends with a sync.
+        # Remember that the first block of a prefix or client's value was removed, until the index file is synced. A crash could
+        # undo an unsynced removal and bring a deleted value back, so the block must still count as possibly on disk. Removals
+        # during the loading of the index need no tracking, because loading ends with a sync.
         if record.parent is None and self.state is IndexState.OPEN:
             self._unsynced.setdefault(record.key, []).append(record)
 
@@ -394,7 +395,7 @@ class DiskBlocks:
         await self._drop_corrupt(await asyncio.get_running_loop().run_in_executor(self._threads, find_corrupt))
 
     async def _drop_corrupt(self, records: Sequence[Record]) -> None:
-        """Forget records that failed their checksums, and write again those of their blocks that the pool has."""
+        """Remove blocks that failed their checksums from the disk index, and queue those still in memory to be written again."""
         self._apply_journal()
         if not (records := [record for record in records if self.index.get(record.key) == record]):
             return
@@ -489,16 +490,16 @@ class DiskBlocks:
         return len(written)
 
     async def _catch_up(self) -> None:
-        """Apply the pool's pending store and evict events to the disk index, yielding to the event loop between batches.
+        """Update the disk index with the blocks that the pool has cached and evicted, yielding to the event loop between batches.
 
-        A synchronous update that follows then has little left to do.
+        Call this before an update that cannot yield, so that a large backlog of events does not stall the loop.
         """
         end = self.store.position
         while self._apply_step() and self._backlog.position < end:  # noqa: ASYNC110 - it yields, and waits for nothing
             await asyncio.sleep(0)
 
     def _apply_journal(self) -> None:
-        """Apply all of the pool's pending store and evict events to the disk index, before a decision that depends on it."""
+        """Bring the disk index up to date with all blocks that the pool has cached and evicted, without yielding to the loop."""
         while self._apply_step():
             pass
 
@@ -520,8 +521,8 @@ class DiskBlocks:
         # other blocks during the copy, so their disk copies are discarded below.
         changed = set(self._unwritten if changes.is_snapshot else ())
         on_disk = set[BlockKey]()
-        # ``find_class`` returns the eviction policy's classification of a block by its history of use. It changes nothing, so it
-        # may be called outside the store's lock.
+        # Fetch the eviction policy's method that classifies a block by how it has been used. The method is read-only, so the loop
+        # below can call it without holding the block store's lock.
         find_class = self.store.ask(lambda pool, _: pool.policy.find_class)
         for event in changes.events:
             if isinstance(event, Stored):

@@ -15,15 +15,15 @@ T = TypeVar("T")
 
 
 class Operation(NamedTuple):
-    """A call that waits for the disk tier.
+    """A queued request to the disk tier, such as a restore or an eviction.
 
     Attributes:
-        run: Does the work.
-        done: Gets the result, or None if the disk fails or the tier stops first.
-        is_exclusive: The operation must run alone, as an eviction must.
-        needs: How far the disk's index must be loaded before the operation starts.
-        or_key: Lets the operation start earlier, as soon as the index record of this key has been read.
-        is_background: The operation delays no other, not even an exclusive one.
+        run: The coroutine function that performs the operation.
+        done: The future for its result, which is None if the disk fails or the tier stops first.
+        is_exclusive: Whether other operations must wait while it runs, as they must for an eviction.
+        needs: The stage that loading the disk index must reach before the operation starts.
+        or_key: If set, the operation starts as soon as this block key's index entry is loaded, even before that stage.
+        is_background: Whether other operations, even exclusive ones, may start without waiting for this one.
     """
 
     run: Callable[[DiskBlocks], Awaitable[int]]
@@ -53,7 +53,7 @@ class OperationQueue:
         or_key: BlockKey | None = None,
         is_background: bool = False,
     ) -> int | None:
-        """Queue an operation, ahead of the others if it is exclusive, and return its result."""
+        """Queue a disk operation and wait for its result. One that must run alone (``is_exclusive``) goes to the front."""
         operation = Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs, or_key, is_background)
         self._queue.insert(0 if is_exclusive else len(self._queue), operation)
         self._wakeup.set()
@@ -90,7 +90,8 @@ class OperationQueue:
         """Start a task that wakes the disk tier's main loop when it ends."""
         task = asyncio.create_task(work)
         task.add_done_callback(lambda _: self._wakeup.set())
-        # The tier raises only the first error of its tasks. Retrieving each error keeps asyncio from logging the rest.
+        # If several disk tasks fail, only the first error is propagated. Retrieve every task's exception here, or asyncio would
+        # log the others as never retrieved.
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
         return task
 

@@ -27,16 +27,16 @@ __all__ = ["Restore"]
 class Restore:
     """One read of a prefix's missing blocks from disk into the pool's memory.
 
-    ``held`` lists the pool blocks of the whole prefix. Its leading blocks are already cached, and the rest are filled from the
-    disk index entries ``records``.
-
-    ``accepts`` is called with the first block once that is in the pool's memory. If it returns False, nothing is restored.
+    Args:
+        held: The pool's block IDs for the whole prefix: first the blocks that are already cached, and then those to fill.
+        records: The disk index entry of each block to fill.
+        accepts: Called with the first block that was read, before it is cached. If it returns False, nothing is restored.
 
     Attributes:
-        num_ready: Number of leading blocks of ``held`` that are complete and cached.
-        corrupt: The record at which the restore stopped, if it failed its checksum.
-        damaged: All records that failed their checksums. Verification goes on after the first, so that storing the prefix once
-            more repairs them all.
+        num_ready: The number of leading blocks of the prefix that are cached so far.
+        corrupt: The index entry whose checksum mismatch ended the restore, if any.
+        damaged: The index entries of all blocks with a checksum mismatch. Checking continues after the first, so that all corrupt
+            blocks can be dropped now and rewritten when the prefix is next stored.
     """
 
     def __init__(

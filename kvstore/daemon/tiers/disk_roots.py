@@ -36,9 +36,9 @@ class DiskRoots:
         self._may_have: dict[Path, Callable[[BlockKey, int], bool]] = dict.fromkeys(drives, lambda _, __: True)
 
     def find_directories(self, key: BlockKey, min_stamp: int = 0) -> list[Path]:
-        """Return the directories from which ``key`` could be restored, now or after a crash.
+        """Return the disk directories that may hold the block ``key``, including those where a crash could undo its removal.
 
-        A directory is left out if its copy is known to have a write timestamp below ``min_stamp``.
+        A directory is left out if its copy is known to have been written before the timestamp ``min_stamp``.
         """
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
@@ -54,7 +54,10 @@ class DiskRoots:
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
 
     def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[Container[BlockKey]]:
-        """Start erasing ``key`` from a closed disk directory, on a thread that first waits for its pending I/O."""
+        """Start a thread that removes the block ``key`` from a disk directory whose files the tier does not have open.
+
+        The thread first calls ``wait_for_io``, which blocks until earlier disk I/O has finished.
+        """
 
         def erase() -> Container[BlockKey]:
             wait_for_io()

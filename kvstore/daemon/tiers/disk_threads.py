@@ -30,11 +30,13 @@ class DiskThreads(Executor):
         self._num_threads = 0
         self._queue: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
         self._unfinished: set[Future[Any]] = set()
-        self._started_at: dict[int, float] = {}  # When each thread started its current work.
+        # When each thread began its current disk operation, which is used to detect a stalled disk.
+        self._started_at: dict[int, float] = {}
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         done: Future[R] = Future()
-        # Make the work impossible to cancel, because an update of the disk index must run even if its caller is cancelled.
+        # Mark the future as running so that it cannot be cancelled. A queued write to the disk index must happen even if the task
+        # that awaits it is cancelled.
         done.set_running_or_notify_cancel()
         self._unfinished.add(done)
         done.add_done_callback(self._unfinished.discard)

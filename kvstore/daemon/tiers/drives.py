@@ -61,9 +61,10 @@ def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> 
 
 
 class Drives:
-    """Owns the locks of a disk tier's ``folders``. ``failed`` gives the cause for each further directory that is out of service.
+    """Tracks which of a disk tier's directories are in service, and holds their file locks.
 
-    At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
+    ``folders`` are the directories that work at the start, and ``failed`` maps each of the others to its error message. The last
+    working directory is never taken out of service: its failure counts as that of the whole tier.
 
     Attributes:
         by_directory: Maps each directory to the object that runs its I/O. With only one directory, I/O has no timeout, because no

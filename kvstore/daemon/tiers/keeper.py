@@ -54,8 +54,8 @@ class Keeper:
     def __init__(self, node: CachePool, disk: DiskTier) -> None:
         self._node = node
         self._disk = disk
-        # The block store for which the file of pinned prefixes was last read. A new model or layout has a new store, and its pins
-        # are then loaded.
+        # The block store whose saved pins have been loaded. The pool replaces its store when the model or layout changes, so a
+        # different store means that another pin file must be loaded.
         self._store: Store | None = None
         self._pins: dict[BlockKey, SavedPin] = {}
         self._written: dict[BlockKey, SavedPin] | None = None  # The pins that the pin file contains, or None if that is unknown.
@@ -66,9 +66,8 @@ class Keeper:
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
         self._wakeup = asyncio.Event()
-        # Callers wait on this event until the file of pinned prefixes includes their changes. An update of the file that is
-        # already running may lack those changes, and must not wake them. So each update takes the current event when it starts,
-        # leaves a new one here for later callers, and sets the one that it took when it ends.
+        # Set when the next write of the file of pinned prefixes has finished. Each write installs a fresh event as it starts, so
+        # that a caller who changes a pin during a write waits for the following one, which includes that change.
         self._synced = asyncio.Event()
         self._has_failed = False
 
@@ -96,13 +95,16 @@ class Keeper:
         self._wakeup.set()
 
     async def settle(self) -> Collection[BlockKey]:
-        """Wait briefly until the file of pinned prefixes is loaded and up to date, and return each prefix's last key."""
+        """Wait, with a short timeout, until the pins have been loaded from their file and all changes are saved to it.
+
+        Return the last block key of each pinned prefix.
+        """
         self.wake()
         await wait_for_event(self._synced, _SETTLE_SECONDS)
         return self._pins.keys()
 
     def forget(self, key: BlockKey) -> bool:
-        """Drop the saved pin of a prefix that is being unpinned, and return whether it had one."""
+        """Remove the prefix that ends at ``key`` from the pins saved across restarts, and return whether it was there."""
         return self._pins.pop(key, None) is not None
 
     def retain(self, owner: OwnerId) -> None:
@@ -156,7 +158,11 @@ class Keeper:
         self._unrestored = sorted(pins, key=lambda key: pins[key].pin is not Pin.HARD)
 
     def _follow(self, pool: BlockPool, index: DiskIndex) -> None:
-        """Apply saved pins to the prefixes that are back in memory, drop those of lost prefixes, and save new ones."""
+        """Reconcile the list of pins that is saved across restarts with the prefixes that are pinned in the pool's memory.
+
+        A listed prefix that has returned to memory is pinned again, and one that is neither in memory nor on disk is dropped from
+        the list. Newly pinned prefixes are added to it.
+        """
         for key in self._pins.keys() - pool.pinned:
             if key in pool.stored():
                 self._pin(pool, key)
@@ -169,7 +175,8 @@ class Keeper:
             self._pins[key] = SavedPin(pin, tuple(dict.fromkeys((*saved.tail, *pool.tree.tails.get(key, ())))))
 
     def _pin(self, pool: BlockPool, key: BlockKey) -> None:
-        if (saved := self._pins.get(key)) is None:  # The prefix was unpinned while it was being restored.
+        # Do nothing if an operator unpinned the prefix while it was being read from disk.
+        if (saved := self._pins.get(key)) is None:
             return
         pool.add_tail(key, saved.tail)
         try:
@@ -225,7 +232,7 @@ class Keeper:
 
 
 def _find_chain(index: DiskIndex, last: BlockKey) -> tuple[BlockKey, ...]:
-    """Return the keys of the prefix that ends at ``last``, or none unless all of it is on disk."""
+    """Return the block keys of the prefix that ends at the key ``last``, or an empty tuple if any block is not on disk."""
     chain: dict[BlockKey, None] = {}
     key: BlockKey | None = last
     while key is not None and key not in chain and (record := index.get(key)):
@@ -242,14 +249,14 @@ def _read(path: Path) -> bytes:
 
 
 def _replace_all(disk: DiskTier, paths: Sequence[Path], data: bytes) -> None:
-    """Replace every file that can be replaced, and then raise an error if one could not."""
+    """Write ``data`` to each copy of the file of pinned prefixes. An error is raised only after all ``paths`` were tried."""
     with contextlib.ExitStack() as stack:
         for path in paths:
             stack.callback(disk.run_on_drive, path, partial(_replace, data=data))
 
 
 def _replace(path: Path, data: bytes) -> None:
-    """Replace the file atomically, or remove it if ``data`` is empty."""
+    """Atomically replace the contents of the file ``path`` with ``data``, or delete the file if ``data`` is empty."""
     if not data:
         path.unlink(missing_ok=True)
         return

@@ -52,7 +52,7 @@ class Downloader:
         reading: deque[asyncio.Task[_Download | None]] = deque()
 
         async def read_next() -> _Download | None:
-            """Start as many downloads as the limits allow, then wait for the oldest one and return its result."""
+            """Start further object downloads up to the concurrency limits, and then wait for the next object in prefix order."""
             while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
                 reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline, tenant)))
                 pool.num_reads += 1
@@ -68,7 +68,8 @@ class Downloader:
                 for places in _match_blocks(download.keys, keys[first : first + RUN_BLOCKS], batch):
                     yield pool.slots.over(download.memory[places.start * size :]), len(places)
                     first += len(places)
-                    await asyncio.sleep(0)  # Let other tasks run.
+                    # Yield to the event loop after each batch, so that copying a large object does not stall other requests.
+                    await asyncio.sleep(0)
             # If an object was corrupt, still download the prefix's remaining objects, because each download verifies its object
             # and deletes it if it is corrupt. The engine will recompute these blocks, but the uploader skips objects that exist,
             # so it would not replace a corrupt one that was left in the bucket.
@@ -94,8 +95,8 @@ class Downloader:
                     return _Download(keys, data)
             else:
                 log.warning("deleting a corrupt object: %s", shown(name=name))
-                # Count the object's blocks as corrupt. If truncation has cut off its list of keys, assume a full object of
-                # RUN_BLOCKS blocks.
+                # Add the object's blocks to the count of corrupt blocks. If the object is too damaged to list its keys, assume
+                # the usual size of RUN_BLOCKS blocks.
                 pool.damaged += len(keys) or RUN_BLOCKS
             await self._bucket.remove(name)
         return None
@@ -110,7 +111,11 @@ def _fits_name(pool: ObjectPool, keys: Sequence[BlockKey], name: str) -> bool:
 
 
 def _match_blocks(found: Sequence[BlockKey], wanted: Sequence[BlockKey], max_blocks: int) -> list[range]:
-    """Return where the leading keys of ``wanted`` are in ``found``, as ranges of at most ``max_blocks`` indices."""
+    """Return the positions of the ``wanted`` block keys among ``found``, the keys of a downloaded object.
+
+    Matching stops at the first key that the object lacks. Consecutive positions are merged into ranges of at most ``max_blocks``,
+    each of which can be copied as one batch.
+    """
     ranges: list[range] = []
     for key in wanted:
         if key not in found:

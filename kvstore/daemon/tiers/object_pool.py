@@ -63,7 +63,8 @@ class ObjectPool:
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
-        # This buffer holds no data. It is the template whose block layout is applied to the bytes of each downloaded object.
+        # This buffer is only a template. A copy of it is pointed at each downloaded object, to reuse its precomputed offsets for
+        # scattering blocks into the pool.
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
@@ -93,9 +94,10 @@ class CopyThreads:
 
 
 def name_full_runs(pool: ObjectPool, keys: Sequence[BlockKey], first: int) -> list[str]:
-    """Return the names of the objects that would hold ``keys[first:]`` in complete groups of RUN_BLOCKS blocks.
+    """Return the bucket's object names for the blocks ``keys[first:]``, assuming that each object holds RUN_BLOCKS blocks.
 
-    The result is empty if no object of this pool can start at index ``first``.
+    Leftover blocks at the end get no name. Objects start at multiples of RUN_BLOCKS, so the result is empty for any other
+    ``first``. SGLang's pools are exempt from that, because their objects can start at any block.
     """
     if first % RUN_BLOCKS and not pool.search.has_batches:
         return []

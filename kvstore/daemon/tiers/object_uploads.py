@@ -65,7 +65,11 @@ class Uploader:
         await asyncio.sleep(_POLL_SECONDS)
 
     async def find_due(self, pool: ObjectPool, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
-        """Return the objects to upload next: new ones, and then those whose existence is due to be checked."""
+        """Return the blocks of up to ``max_runs`` objects to upload next.
+
+        Newly cached blocks come first. They are followed by recently used prefixes, whose objects are uploaded again if they have
+        gone from the bucket or are about to expire.
+        """
         if pool.has_only_values:
             return []
         await pool.backlog.catch_up()
@@ -99,7 +103,8 @@ class Uploader:
                 return
         except KvferryError:  # The bucket client has logged the failed upload.
             pool.window.record_failure()
-        await self.pause()  # Do not retry a failed upload at once.
+        # The upload has failed and stays queued. Pause, so that retrying it does not become a busy loop.
+        await self.pause()
 
     async def _are_uploaded(self, pool: ObjectPool, objects: dict[str, Run]) -> bool:
         for name, run in objects.items():
@@ -108,10 +113,10 @@ class Uploader:
         return True
 
     async def _write_all(self, pool: ObjectPool, objects: dict[str, Run]) -> bool:
-        """Upload all of ``objects``, and return whether that worked.
+        """Upload all of ``objects``, even those that the bucket already has, and return whether all uploads succeeded.
 
-        Objects that already exist are overwritten. Another sidecar may have divided the same sliding window or recurrent state
-        into objects differently, so a mix of its objects and these might not cover all blocks.
+        There are several objects only for a hybrid model's sliding window or recurrent state. Another sidecar may have split the
+        same data at other block boundaries, so keeping some of its objects could leave gaps.
         """
         for name, run in objects.items():
             if not await self._write(pool, run, name):
@@ -163,13 +168,14 @@ class Uploader:
         blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
         if self._floors is None or not blocks:
             return UNKNOWN_ORIGIN
-        # Each block has either the prefix's namespace or, if it has not been given one yet, "". max() picks the non-empty one.
+        # Find the object's tenant from its blocks' namespaces. They are all equal, except that some may still be "", so max()
+        # returns the real one.
         tenant = hash_tenant(max(block.namespace for block in blocks))
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
-        # An erase deletes the objects whose timestamp is before its own. Give this object the time at which its oldest block was
-        # stored, but no less than that of the latest erase of its tenant or model. These blocks are known not to be erased, and a
-        # rounding error in their age could otherwise date them before that erase.
+        # Timestamp the object with the time at which its oldest block was cached, so that any later erase covers it. Never go
+        # below the latest known erase of its tenant or model: these blocks are known to be valid, and a rounding error must not
+        # make them look erased.
         return Origin(tenant, max(stamp - int(age * SECOND), pool.find_floor(tenant)))
 
 

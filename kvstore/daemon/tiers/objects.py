@@ -116,7 +116,7 @@ class ObjectTier:
             raise
 
     def can_restore_soon(self, key: BlockKey) -> bool:
-        """Return whether a restore stopped at this block only for lack of time, so that another one would get further."""
+        """Return whether an earlier restore from the bucket timed out just before the block ``key``, so a retry may get it."""
         return key in self._interrupted
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
@@ -153,17 +153,18 @@ class ObjectTier:
             pool.restored += num_blocks
         seconds = self._clock.now() - started
         if not num_blocks:
-            # A restore that got no block says something about the bucket's speed only if it timed out. Count overlapping timeouts
-            # once, so that a single stall does not dominate the estimate.
+            # A restore that returned no blocks updates the estimate of the bucket's speed only if it timed out, since a plain
+            # miss says nothing about speed. Of several concurrent restores that time out, only the first counts, so that one
+            # stall does not dominate the estimate.
             if seconds < _READ_SECONDS or started < self._timed_out_at:
                 return
             self._timed_out_at = self._clock.now()
         self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
 
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
-        """Return whether ``folder`` has the object whose last block is the last of ``keys``.
+        """Return whether the bucket has an object under the path ``folder`` that ends with the block ``keys[-1]``.
 
-        Returns False if the bucket fails.
+        A bucket error gives False.
         """
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if await self._bucket.has(name_of(folder, keys)):
@@ -290,9 +291,9 @@ class ObjectTier:
             if pool.backlog.is_tail(keys[0]):
                 boundary = pool.store.ask(lambda blocks, _: blocks.tree.anchors.get(keys[0]))
                 names = await pool.search.find_tail(boundary, len(keys)) if boundary else []
-                # Earlier releases uploaded a hybrid model's sliding window or recurrent state like an ordinary prefix, in objects
-                # of exactly RUN_BLOCKS blocks. If nothing was found and ``keys`` would fill such objects exactly, go on to the
-                # ordinary search.
+                # If the hybrid model's sliding window or recurrent state was not found, it may be stored in the format of earlier
+                # releases: like ordinary KV, in objects of exactly RUN_BLOCKS blocks. So fall through to the search for ordinary
+                # KV if its length is a multiple of RUN_BLOCKS.
                 if names or len(keys) % RUN_BLOCKS:
                     return names
             if found := await pool.search.find_run(keys, stored):
@@ -322,7 +323,8 @@ class ObjectTier:
                 has_advanced = restored.stop > stored
                 stored = restored.stop
                 if has_advanced and pool.search.has_short_runs and not pool.backlog.is_tail(keys[0]):
-                    # Count again, because memory may already have the blocks that follow the restored ones.
+                    # Recount the cached prefix before searching the bucket for more. The restored blocks may have filled a gap,
+                    # after which further blocks were already in memory.
                     stored = store.count_prefix(keys)
                     if self._clock.now() < deadline:
                         names = await self._search(pool, keys, stored)
@@ -331,7 +333,8 @@ class ObjectTier:
             finally:
                 store.release(owner, wanted=True)
         self.record_restore(store, num_restored, started)
-        # The comparison with the deadline has a margin, because a timer may fire slightly early.
+        # If the restore made progress but ran out of time, remember where it stopped, so that a waiting client can retry from
+        # there. Allow a margin before the deadline, because a timer may fire slightly early.
         if num_restored and self._clock.now() >= deadline - _LATENCY_SECONDS:
             self._note_interruption(keys, stored)
         return stored

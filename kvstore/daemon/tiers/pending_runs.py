@@ -61,8 +61,8 @@ class PendingRuns:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:
                 await asyncio.sleep(0)
-        # Queue new sliding windows and recurrent states only after the loop above has applied all of the pool's pending events.
-        # Those may include an eviction of the same keys from before they were stored again, which would wrongly cancel the new
+        # Queue the uploads of a hybrid model's newly stored sliding windows and recurrent states last. If such blocks were
+        # evicted and then stored again, the old eviction event, which the loop above processes, would otherwise cancel their new
         # upload.
         while self._new_tails:
             tail = self._new_tails.popleft()
@@ -111,9 +111,10 @@ class PendingRuns:
 
     @contextlib.contextmanager
     def watching(self, run: Run) -> Iterator[Callable[[], bool]]:
-        """Yield a function that tells whether all blocks of ``run`` have stayed cached since this context began.
+        """Detect whether any block of the upload ``run`` is evicted within this context, which would invalidate a copy of it.
 
-        Await :meth:`catch_up` before calling it, so that it sees the latest evictions.
+        Yield a function that returns True as long as none was evicted. Await :meth:`catch_up` before calling it, so that it sees
+        the latest evictions.
         """
         keys = {block.key for block in run}
         self._watched[id(keys)] = keys
@@ -129,13 +130,14 @@ class PendingRuns:
     def _select_batch_ends(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
         """Divide the cached part of a prefix that SGLang has stored into objects for upload, and return each object's last key.
 
-        SGLang stores a prefix in several batches of blocks. A new object begins at the start of each batch, and after every
-        RUN_BLOCKS blocks within it. A block's attribute ``place`` is its index in its batch.
+        SGLang stores a prefix with several calls, each for one batch of blocks. An object never spans two batches, and holds at
+        most RUN_BLOCKS blocks.
         """
         ends: list[BlockKey] = []
         end = self._store.count_prefix(keys)
         while end > 0 and (last := self._store.peek(keys[end - 1])) is not None:
-            # The index in ``keys`` of the first block of this SGLang batch. It is negative if ``keys`` begin within the batch.
+            # SGLang stores a prefix in batches, and ``place`` is a block's index within its batch. So ``start`` is where the
+            # batch of ``last`` begins in ``keys``, and is negative if it begins before ``keys[0]``.
             start = end - 1 - last.place
             if self._is_leaf(keys[end - 1]):
                 ends.append(keys[end - 1])
@@ -151,10 +153,9 @@ class PendingRuns:
             return not self.is_tail(key)
         if self._has_batches:
             return key not in pool.num_children
-        # Normally only full groups of RUN_BLOCKS blocks are uploaded. But a hybrid model can resume only at a block for which its
-        # sliding window or recurrent state is stored, and needs all blocks up to there, so a shorter group that ends at such a
-        # block is uploaded too. add_tail() queues that group if it is already cached. This check covers blocks that are cached
-        # later than the window or state.
+        # Also end an object, even a short one, at a block for which a hybrid model's sliding window or recurrent state is stored.
+        # The model can resume only at such a block, so the bucket needs all KV up to exactly there. This check handles KV that is
+        # cached after the window or state, and add_tail() handles the opposite order.
         return self._has_tails and key in pool.tree.tails
 
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
@@ -206,9 +207,8 @@ class PendingRuns:
         while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        # The loop collected the upload's blocks by following parent links back from the last one. It expected ``num_blocks`` of
-        # them, judging by the last block's index in the batch in which SGLang stored it. But if that batch overlapped an earlier
-        # one, the links lead into the earlier batch, and can end sooner. So with SGLang, also accept fewer blocks if the loop
-        # stopped at a block without a parent, and not at an evicted block.
+        # Finding fewer than ``num_blocks`` blocks normally means that one was evicted, so the object cannot be uploaded. But
+        # SGLang stores blocks in batches, and ``num_blocks`` can be too high if two batches overlapped. For SGLang, also accept a
+        # shorter list if the parent links ended by themselves (``key`` is None) and not at an evicted block.
         is_whole = len(run) == num_blocks or (self._has_batches and key is None)
         return tuple(reversed(run)) if is_whole else None

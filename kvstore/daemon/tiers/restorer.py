@@ -114,9 +114,9 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        # The pool's count of failed allocations at the start of the latest restore. If the count rises, blocks may have been
-        # missed only for lack of room, so a caller that set ``waits`` is told to retry. Any count exceeds the initial -1, so that
-        # caller also retries if this call times out before a restore has begun.
+        # A snapshot of the pool's count of failed allocations, taken before each restore. If the count then rises, the restore
+        # may have stopped for lack of memory, and is worth retrying for a caller that is willing to wait. Start at -1, so that a
+        # timeout before the first restore also counts as worth retrying.
         num_refusals = -1
         try:
             with contextlib.suppress(TimeoutError):
@@ -156,7 +156,10 @@ class Restorer:
     async def _restore(
         self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, skip_objects: bool
     ) -> None:
-        """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
+        """Load the request's missing blocks from disk, peers or the bucket, and protect its cached prefix from eviction.
+
+        The blocks are held under the owner ID ``lease``. If another request is already loading them, wait for it instead.
+        """
         keys = request.keys
         before = -1
         while (stored := self._hold(lease, keys)) > before and self._should_restore(request, stored, hits_only=hits_only):
@@ -165,7 +168,8 @@ class Restorer:
                 stored = await self._try_sources(lease, request, stored, skip_objects=skip_objects)
                 break
             await asyncio.wait({other})
-            # If the other request's restore tried every source and added no block, end the loop instead of repeating it.
+            # This request has waited for a concurrent restore of the same blocks. If that one tried all of disk, peers and
+            # bucket, loop again only if it extended the prefix. If it was cut short, -1 forces another iteration.
             before = -1 if other.cancelled() else stored
         # Finally, try to assemble the missing blocks from the per-rank KV shards that earlier releases stored. Do so even after
         # waiting for another restore of this prefix: finding shards needs the prompt's tokens, which that restore lacked if it
@@ -188,7 +192,9 @@ class Restorer:
                 if skip_objects and source is self._node.objects:
                     continue
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
-                    if not stored:  # Drop a restored value that is outdated, because the next source may have a newer version.
+                    # If this tier or peer has delivered data that was since replaced, deleted or erased, evict it now, so that
+                    # the next one is asked for a newer version.
+                    if not stored:
                         self._node.gate.clear(keys, namespace)
                     before = stored
                     stored = self._hold(lease, keys)
@@ -209,7 +215,8 @@ class Restorer:
 
         This is not counted as a cache hit, because the hit is counted when the request takes the blocks after the restore.
         """
-        _ = self._node.generation  # Stop the restore if the worker has detached, in which case reading ``generation`` raises.
+        # This property is read only because it raises if the worker has detached, which ends the restore.
+        _ = self._node.generation
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:

@@ -41,7 +41,10 @@ __all__ = [
 BATCH_BYTES = 4 << 20
 """The target size in bytes of one batch of blocks that is copied between the pool's memory and a disk or object buffer."""
 GROUP_SECONDS = 0.05
-"""Batches of disk I/O are handled in groups to save event loop wake-ups. On a slow disk, a group ends early after this long."""
+"""The longest time for which finished batches of disk I/O wait for further ones before the event loop handles them.
+
+Handling several batches at once saves wake-ups of the loop, and this limit bounds the delay on a slow disk.
+"""
 # The most blocks in one batch of disk I/O. It bounds the event loop's time per batch when blocks are small.
 _MAX_BATCH_SLOTS = 256
 _MAX_GROUP_BATCHES = 8
@@ -49,14 +52,18 @@ _HUGE_PAGE_BYTES = 2 << 20
 
 _Words = npt.NDArray[np.uint64]
 ProgressCallback = Callable[[int, int], None]
-"""Called at the start of a restore and after each batch, with the numbers of allocated blocks and of leading ready ones."""
+"""A callback for a restore's progress, which is called at the start and after each batch of blocks.
+
+Its arguments are the number of blocks allocated for the prefix, and how many of them, from the first on, hold valid KV so far.
+"""
 
 
 class SlotBuffer:
-    """A page-aligned buffer, ``memory``, with ``slots`` slots of ``slot_bytes`` bytes for blocks of ``layout``.
+    """A page-aligned staging buffer for disk and object I/O, with room for ``slots`` blocks of ``slot_bytes`` bytes each.
 
-    In most layouts a block's pages are scattered. Gathering them makes each block one aligned I/O request, as O_DIRECT requires.
-    A slot has the axis order of ``stored``, which is by default the pool's.
+    In the pool's memory, whose KV layout is ``layout``, a block's pages are usually scattered. Here each block is contiguous, so
+    it takes one aligned I/O request, as O_DIRECT requires. ``stored`` is the layout that gives the order of the tensor axes in
+    this buffer, and defaults to ``layout``.
     """
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
@@ -103,7 +110,7 @@ class SlotBuffer:
         return native.checksums(self.memory, slot_offsets, lengths, ends)
 
     def over(self, memory: Bytes) -> SlotBuffer:
-        """Return a buffer with the same format that is backed by ``memory``."""
+        """Return a SlotBuffer that interprets ``memory`` with this one's block size and layout, without copying the bytes."""
         other = copy(self)
         other.memory = memory
         return other
@@ -146,19 +153,19 @@ class SlotBuffers:
                 self._returned.notify_all()
 
     def clear(self) -> None:
-        """Zero the buffers that are not lent, which still hold the blocks that they last carried."""
+        """Zero the I/O buffers that no thread is using, because they may still contain the bytes of erased blocks."""
         with self._returned:
             for buffer in self._free:
                 buffer.memory.fill(0)
 
     def wait_until_free(self) -> None:
-        """Block until no buffer is lent."""
+        """Block until the threads have returned all I/O buffers that they were using."""
         with self._returned:
             self._returned.wait_for(lambda: not self._num_lent)
 
 
 def count_batch_slots(slot_bytes: int) -> int:
-    """Return the number of slots in one batch of disk I/O."""
+    """Return how many blocks of ``slot_bytes`` bytes each are read or written in one batch of disk I/O."""
     return max(1, min(BATCH_BYTES // slot_bytes, _MAX_BATCH_SLOTS))
 
 
@@ -175,18 +182,22 @@ def allocate_buffer(nbytes: int) -> Bytes:
 
 
 def _plan_first_block(layout: Layout, stored: Layout) -> tuple[Plan, Offsets | int]:
-    """Return the byte copies that gather the pool's block 0 into a contiguous buffer, and their source stride per block."""
+    """Plan the memory copies that gather the scattered pages of the pool's block 0 into a contiguous buffer.
+
+    Also return the stride in bytes between blocks. Adding N strides to the source offsets gives the plan for block N.
+    """
     if layout.layer_dims:
         offsets, strides, sizes = np.array(layout.locate_pages(), np.int64).T
         return Plan(offsets, np.cumsum(sizes) - sizes, sizes), strides
-    # Remove the sliding windows from the layout, or the copy plan would skip the pages outside them.
+    # Plan as if the model had no sliding-window layers. The planner would otherwise skip the pages outside a window, but a stored
+    # block needs all of its pages.
     pool = replace(layout, windows=())
     order = (Axis.BLOCK, *(axis for axis in stored.order if axis is not Axis.BLOCK))
     return plan(pool, (BlockId(0),), replace(pool, blocks=1, order=order), (BlockId(0),)), layout.strides[Axis.BLOCK]
 
 
 def ignore_progress(held: int, there: int) -> None:
-    """Ignore a progress report."""
+    """Do nothing. This is the progress callback for restores whose caller does not need progress reports."""
 
 
 async def fill(
@@ -199,10 +210,10 @@ async def fill(
     came: ProgressCallback = ignore_progress,
     namespace: Namespace = NO_NAMESPACE,
 ) -> range:
-    """Restore the blocks that follow ``keys[:stored]``, and return the range of key indices that was restored.
+    """Copy the blocks that follow ``keys[:stored]`` into the pool and cache them. Return their range of indices in ``keys``.
 
-    ``read(first)`` yields (buffer, number of blocks) from index ``first`` on. ``owner`` holds the blocks, and releasing it aborts
-    the restore.
+    The callback ``read`` supplies the data: given the index of the first missing block, it yields (buffer, number of blocks)
+    pairs. The pool's blocks are allocated under the ID ``owner``, and releasing that owner stops the copying.
     """
     try:
         held = store.acquire(owner, keys, len(keys), namespace)

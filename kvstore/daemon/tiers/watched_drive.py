@@ -30,7 +30,8 @@ class TimedDrive(Drive):
     """Runs a drive's I/O on the calling thread without a timeout, and reports whether a call has run long enough to be hung."""
 
     def __init__(self) -> None:
-        self._deadlines: dict[object, float] = {}  # The time at which each running call counts as hung.
+        # The deadline of each I/O call in progress. The drive counts as hung once one of them has passed.
+        self._deadlines: dict[object, float] = {}
 
     @property
     def is_hung(self) -> bool:
@@ -90,7 +91,8 @@ class WatchedDrive(Drive):
 
     def _clean_up_and_run(self, work: Callable[[], T]) -> T:
         while self._unclosed and not self._overdue:
-            # Ignore an IndexError, which means that another thread has just emptied the queue of files to close.
+            # Close the files whose closing was put off while the drive hung. An IndexError only means that another thread has
+            # taken the last one from the queue.
             with contextlib.suppress(OSError, IndexError):
                 self._unclosed.popleft()()
         return work()

@@ -1,5 +1,6 @@
-"""Converts what tensor-parallel ranks stored while each had a pool of its own. See docs/reference/compatibility.md.
+"""Reads the KV that earlier releases stored separately for each tensor-parallel rank, and joins it into whole blocks.
 
-A *shard* is one rank's part of a block. Read ``source.py`` first. ``source`` serves requests, ``chains`` hashes a prompt for each
-rank, ``ranks`` finds and reads the ranks' data, and ``plan`` decides how their parts form whole blocks.
+A *shard* is one rank's part of a block. Read ``source.py`` first, which restores a request's blocks from shards. ``chains.py``
+computes each rank's block keys, ``ranks.py`` reads the shards, and ``plan.py`` computes where they go in a whole block. See also
+docs/reference/compatibility.md.
 """

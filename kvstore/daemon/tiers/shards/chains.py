@@ -33,9 +33,9 @@ class Chains:
         self._request = request
         self._pool = pool
         self._weights, self._lookahead = split_salt(request.key_salt)
-        # The model fingerprints of the ranks whose block keys must be hashed from the prompt's tokens. A rank with the same
-        # fingerprint as the pool can use the request's keys instead. That does not work if the request's keys also hash tokens
-        # after each block (lookahead), because the keys of per-rank shards never included those.
+        # The fingerprints of the ranks whose block keys must be recomputed from the prompt. A rank with the pool's own
+        # fingerprint can reuse the keys in the request, unless those also hash tokens beyond each block's end (lookahead), which
+        # the per-rank keys of earlier releases never did.
         self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}
         self._block_tokens = block_tokens
         self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
@@ -84,7 +84,11 @@ class Chains:
 
 
 class Named(NamedTuple):
-    """The ``names`` that a client has given to a request's leading blocks, and each rank's salt for hashing them into keys."""
+    """The inputs for computing block keys when a client identifies blocks by strings instead of token IDs.
+
+    ``names`` has one string for each leading block of the request, and ``salts`` one for each rank. A rank's key for a block is a
+    hash of the block's name and the rank's salt.
+    """
 
     names: Sequence[str]
     salts: Sequence[str]

@@ -37,9 +37,10 @@ def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[t
 
 
 def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[ShardFormat]]:
-    """Group the ranks' block formats that hold the same layers and heads. A whole block needs one format of each group.
+    """Group the ranks' block formats, ``shards``, so that the ranks in a group hold copies of the same layers and KV heads.
 
-    The result is empty if there is nothing to convert, because ``shards`` has no format but ``whole`` itself.
+    A complete block, whose format is ``whole``, is assembled from one rank of each group. The result is empty if all ranks
+    already use the format ``whole``, so that nothing needs assembling.
 
     Raises:
         LayoutMismatchError: The shards do not add up to blocks of ``whole``.

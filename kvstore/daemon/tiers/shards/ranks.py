@@ -103,7 +103,10 @@ class Ranks:
         return asyncio.shield(call)
 
     async def can_use_disks(self) -> bool:
-        """Return whether the disks respond and hold any of the ranks' blocks."""
+        """Return whether any rank has disk files from an earlier release that can be read now.
+
+        This waits briefly for the files to open. It returns False if that, or an earlier disk read, is taking too long.
+        """
         now = asyncio.get_running_loop().time()
         seconds = next(iter(self._disk_calls.values()), now) + _DISK_SECONDS - now
         if self._opening is None or seconds <= 0:

@@ -1,7 +1,7 @@
 """Restores whole blocks from the KV shards that earlier releases stored separately for each tensor-parallel rank.
 
-The shards are joined in a private buffer, so only complete blocks reach the pool's memory. They are cached under the pool's keys,
-and its tiers then write them like any new block.
+The shards are joined in a temporary buffer, so only complete blocks reach the pool's memory. These are cached under the current
+release's block keys, and are then written to disk and to the bucket like newly computed blocks.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ class ShardSource:
         store = ranks.store
         tenant = hash_tenant(request.namespace)
         if any(node.order.floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
-            return stored  # Per-rank data predates every erase, so an erase of this tenant or model makes all of it unusable.
+            # The per-rank KV shards were stored by earlier releases, so they count as older than any erase. Restore nothing from
+            # them if this tenant or model has ever been erased.
+            return stored
         chains = (
             NamedChains(request, store.fingerprint, ranks.shards, named)
             if named
@@ -109,11 +111,10 @@ class ShardSource:
     async def _probe(
         self, replicas: Sequence[Rank], chains: Chains, stored: int, min_blocks: int | None, *, has_disks: bool
     ) -> bool:
-        """Return whether it is worth assembling a request's blocks from the shards that each rank stored.
+        """Check cheaply whether earlier releases stored per-rank KV shards of this prompt, before hashing it for all ranks.
 
-        It is if one rank has the next block on disk, or the first ``min_blocks`` in the bucket.
-
-        The check costs one rank's hashing and one lookup.
+        Only ``replicas``, ranks that hold the same KV heads, are checked. Return True if one has the first uncached block on
+        disk, or has ``min_blocks`` leading blocks in the bucket, which is the shortest prefix that is worth downloading.
         """
         for rank in replicas if has_disks else ():
             if rank.disk and (await chains.compute(rank.fingerprint, min_blocks or stored + 1))[stored] in rank.disk:
@@ -161,7 +162,8 @@ class _Reader:
                 whole, num_complete = await task
                 for place in range(0, num_complete, batch):
                     yield self._ranks.slots.over(whole[place * size :]), min(batch, num_complete - place)
-                    await asyncio.sleep(0)  # Let other tasks run.
+                    # Yield to the event loop after each batch, so that copying many blocks does not stall other requests.
+                    await asyncio.sleep(0)
                 if num_complete < len(run):
                     return
                 reading.extend(islice(tasks, 1))
