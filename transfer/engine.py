@@ -62,7 +62,7 @@ _MIN_CONCLUSIVE_SECONDS = 1.0
 # The number of peer connections is capped, because each costs a few file descriptors and, with RDMA, about 1 MB of queues.
 _MAX_LINKS = 1024
 _MAX_BYTES_IN_FLIGHT = 64 << 20
-# How often a link that fell back to TCP asks whether RDMA has a route.
+# How often a peer connection that has fallen back to TCP checks whether RDMA can reach the peer again.
 _ROUTE_CHECK_SECONDS = 1.0
 _ABSENT_CHECK_SECONDS = 5.0
 # The pause after a failed attempt to replace a TCP link with RDMA doubles between these bounds.
@@ -73,7 +73,7 @@ _PATH_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
 
 @dataclass(slots=True)
 class _Fallback:
-    """A TCP link that is to be replaced with an RDMA link, and the state of its attempts."""
+    """A peer connection that has fallen back to TCP, with the backoff and the time of the next attempt to switch it to RDMA."""
 
     link: Link
     endpoint: DataEndpoint
@@ -132,7 +132,8 @@ class Engine:
         # Maps each peer to the future of the connection attempt in progress, which concurrent callers share. A result of None
         # means that the attempt was inconclusive, so the waiting callers try again themselves.
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}
-        self._retrying: dict[Link, Future[None]] = {}  # These attempts to replace TCP links with RDMA run in the background.
+        # Maps each link that has fallen back to TCP to its background attempt to reconnect over RDMA.
+        self._retrying: dict[Link, Future[None]] = {}
         # TCP links that RDMA has replaced finish their hand-offs, and close after their idle timeout.
         self._replaced: set[Link] = set()
         self._closed = False

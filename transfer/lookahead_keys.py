@@ -21,9 +21,10 @@ _ANNOUNCED = re.compile(r"lookahead ([0-9]{1,4});(.*)", re.DOTALL)
 
 
 def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -> tuple[_Tokens, Sequence[bytes]]:
-    """Return the tokens and extra keys to pass to :func:`kvferry.keys.block_keys`.
+    """Adjust a prompt's hash inputs so that each block's key also covers the ``lookahead`` tokens after that block.
 
-    The first ``lookahead`` tokens become an extra key, so that each block's key also covers that many following tokens.
+    EAGLE and MTP need this, because their KV depends on later tokens. The first ``lookahead`` tokens are moved from ``tokens`` to
+    ``extra_keys``, which shifts every block boundary by that many. Pass both results to :func:`kvferry.keys.block_keys`.
     """
     if not lookahead:
         return tokens, extra_keys

@@ -83,8 +83,9 @@ class Overlap(NamedTuple):
 
     Attributes:
         cell_bytes: Bytes of one token in one layer, or in the largest layer if they differ.
-        is_block_major: Whether to split a transfer by blocks instead of by layers, because that takes fewer copies. It is False
-            with sliding windows, because each part would then send a window of its own, although only the last is needed.
+        is_block_major: Whether a large transfer is split by blocks instead of by layers, which is chosen if it takes fewer
+            copies. It is False with sliding-window layers, because each token range would then send its own window, although only
+            the prompt's last window is needed.
     """
 
     shard: Shard
@@ -112,11 +113,10 @@ def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
 
 
 def shorten_prefix(blocks: Sequence[BlockId], num_cached: int) -> Sequence[BlockId]:
-    """Return the first ``num_cached`` entries of a block table, or only one of them if they are all the same.
+    """Return the IDs of a block table's first ``num_cached`` blocks for validation, collapsed to one if they are all equal.
 
-    This saves the caller from validating one block ID thousands of times. Such tables occur when a long prompt is received in
-    several transfers: each transfer's table starts at token 0, and repeats a placeholder ID for the blocks that have already
-    arrived.
+    When a long prompt is received in several transfers, the blocks that have already arrived are all listed under one placeholder
+    ID. Collapsing them saves validating that ID thousands of times.
     """
     if 1 < num_cached <= len(blocks) and (placeholder := blocks[0]) == blocks[num_cached - 1]:
         is_repeated = blocks.count(placeholder) - blocks[num_cached:].count(placeholder) == num_cached
@@ -261,10 +261,10 @@ def _format_range(first: int, count: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _CommonShard:
-    """The layers and KV heads that all ranks of a copy hold, as model-wide indices.
+    """The layers and KV heads that both the source and the destination of a copy hold, as model-wide indices.
 
-    ``layout`` is one rank's KV layout, from which each layer's sliding-window size is read. ``block_tokens`` is the block size if
-    all blocks have the same byte ranges relative to their start, which allows a faster plan, and otherwise 0.
+    ``layout`` supplies each layer's sliding-window size. ``block_tokens`` is the block size if every block can be copied with the
+    same pattern of byte ranges, which is faster to plan. Otherwise it is 0.
     """
 
     layers: range

@@ -43,5 +43,5 @@ def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArr
 
 
 def shorten_hash(engine_hash: int | bytes) -> int:
-    """Return the same 64 bits of an engine's own hash, whether it publishes that as bytes or as a number."""
+    """Reduce an engine's block hash, which may be bytes or an integer, to its low 64 bits as an unsigned integer."""
     return int.from_bytes(engine_hash[-8:]) if isinstance(engine_hash, bytes) else engine_hash & _MASK

@@ -66,11 +66,13 @@ _LINK_FAILURE_REASONS: dict[Status, Reason | Refusal] = {Status.MALFORMED: Reaso
 
 
 class Gate(Protocol):
-    """Handler for receiver events, implemented by the owner of the grant table.
+    """The callbacks through which a receiver reports peers' writes, checksums and failures to the owner of the KV blocks.
 
-    Calls never overlap, and must return quickly because their threads also serve other pools. The methods must tolerate events
-    for grants that have ended. The endpoint identifies a grant's writable bytes (its window) by the grant's ID. ``source``, the
-    writer's layout, is passed only if its shard differs from the receiver's.
+    Calls never overlap, and must return quickly because their threads also serve other pools.
+
+    ``grant`` is the ID of the sender's permission to write, and is also the ID of the endpoint's write window. The methods must
+    tolerate grants that have ended. ``source`` is the sender's KV layout, and is passed only if the sender holds other layers or
+    heads than the receiver.
     """
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
@@ -79,7 +81,10 @@ class Gate(Protocol):
     def vouched(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
     ) -> None:
-        """Handle the writer's next checksums for a grant. None means that the writer does not support checksums."""
+        """Handle a message with a sender's checksums of the blocks that it writes under ``grant``.
+
+        ``checksums`` is None if the sender does not support checksums.
+        """
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
         """Handle the end of the last write in progress to a grant's blocks, after new writes to them were forbidden."""
@@ -89,10 +94,11 @@ class Gate(Protocol):
 
 
 class _Writer(Struct, frozen=True):
-    """The peer of an inbound link.
+    """The sending peer of an inbound link.
 
-    ``source`` has the extra arguments for the receiver's event handlers: the peer's layout if its layers or heads differ from the
-    receiver's, and otherwise nothing, because handlers written for kvferry 0.1 do not accept that argument.
+    ``source`` is appended to the arguments of the :class:`Gate` callbacks. It holds the peer's KV layout if the peer has other
+    layers or heads than the receiver. Otherwise it is empty, so that callbacks written for kvferry 0.1, which lack that
+    parameter, keep working.
     """
 
     where: Where
@@ -131,9 +137,9 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        # The receiver checks each write's byte count against the layers and tokens that it claims to hold, and may merge
-        # consecutive writes to check them as one. Do not merge if the model has sliding windows or layers of unequal size. Bytes
-        # are then not proportional to layers times tokens, so valid writes could fail the check once merged.
+        # Do not merge adjacent write events if the model has sliding windows or layers of unequal size. A write's size is then
+        # not proportional to layers times tokens, so a merged event could fail the receiver's size check although each write was
+        # valid.
         self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard

@@ -33,7 +33,7 @@ Memory = tuple[int, int, int, int, int, bool]
 """A peer's region in the format of the native API: (kind, fd, pid, address, size, readable)."""
 
 _NO_DESCRIPTOR = -1
-_BLOCK_BYTES = 512  # This is the unit of st_blocks on every file system.
+_BLOCK_BYTES = 512  # stat() reports a file's allocated size (st_blocks) in units of this many bytes on every file system.
 
 
 @dataclass(frozen=True, slots=True)

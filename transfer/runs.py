@@ -52,7 +52,7 @@ class Planes(NamedTuple):
     steps: tuple[Offsets, ...]
 
     def one_by_one(self) -> Runs:
-        """Expand into explicit runs, merging consecutive runs that are contiguous in every pool."""
+        """List every repetition of the byte ranges explicitly, and merge consecutive ranges that are adjacent in every pool."""
         return _coalesce(_repeat(self.runs, self.steps))
 
 
@@ -92,7 +92,10 @@ class Pools:
         self.pieces = lru_cache(_PIECE_CACHE_SIZE)(self._compute_pieces)
         """A cached function of (layer count, first token, end token) that splits the tokens at every pool's block boundaries."""
         self.steps = lru_cache(_STEP_CACHE_SIZE)(self._compute_plane_offsets)
-        """Return, for each pool, the base offsets at which a block's byte ranges repeat for a range of layers."""
+        """A cached function that maps a range of layers to base byte offsets in each pool.
+
+        A block's byte ranges repeat at each of those offsets, for example once per layer in a layer-major pool.
+        """
 
     def find_block_pattern(self, layers: range) -> _Pattern:
         return self.patterns(1 if self.are_layers_apart else len(layers), self.block_tokens)
@@ -115,7 +118,7 @@ class Pools:
         starts, tokens, token_counts = _split_at_blocks(first, end, self._block_sizes)
         boxes = {count: self.patterns(layers, count) for count in token_counts}
         contiguous = all(len(pattern.offsets[0]) == 1 for pattern in boxes.values())
-        # If each block's share of the tokens is contiguous in memory, its byte length is its token count times the bytes per
+        # If the tokens within each block form one contiguous byte range, precompute the lengths as token count times bytes per
         # token.
         return _Pieces(starts, tokens, boxes, tokens * (boxes[token_counts[0]].length // token_counts[0]) if contiguous else None)
 
@@ -192,9 +195,8 @@ class Walk:
             for side, table in zip(sides, self._tables, strict=True):
                 side.require(table, first, end)
         if size := self._pools.block_tokens:
-            # If all pools have the same block size, the tokens are whole blocks with at most one partial block at each end.
-            # Handle these three parts directly. The general path caches its split for each token range, and prompt lengths repeat
-            # too rarely for that to help.
+            # Fast path for equal block sizes: split the tokens into a partial first block, whole blocks and a partial last block.
+            # The general code below relies on a cache keyed by token range, which rarely hits because prompt lengths vary.
             whole_first = min(end, -(-first // size) * size)
             whole_end = max(first, end // size * size)
             if (whole_first, whole_end) == (first, end) or whole_first > whole_end:
@@ -322,9 +324,8 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
     pattern_ids = np.searchsorted(list(boxes), tokens)
     repeats = np.array(sizes)[pattern_ids]
     ends = np.cumsum(repeats)
-    # Each piece (a token range within one block) expands to several byte ranges, whose relative offsets come from a table for its
-    # token count. To expand all pieces without a Python loop, the tables are concatenated below, and `index` gives each resulting
-    # byte range's position in that concatenation.
+    # Each piece (a token range within one block) takes its byte offsets from the table for its token count. To avoid a Python
+    # loop over the pieces, concatenate all tables and gather from them once with `index`.
     index = np.arange(ends[-1]) + np.repeat((np.cumsum(sizes) - sizes)[pattern_ids] - ends + repeats, repeats)
     placed = []
     for side, origin in enumerate(origins):
@@ -341,7 +342,7 @@ def _repeat(runs: Runs, steps: tuple[Offsets, ...]) -> Runs:
 
 
 def _coalesce(runs: Runs) -> Runs:
-    """Merge consecutive runs that are contiguous in every pool."""
+    """Merge consecutive byte ranges that are adjacent in every pool, so that fewer copies are needed."""
     follows: npt.NDArray[np.bool_] = runs.offsets[0][:-1] + runs.lengths[:-1] == runs.offsets[0][1:]
     for side_offsets in runs.offsets[1:]:
         if not np.count_nonzero(follows):

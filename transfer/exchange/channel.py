@@ -225,7 +225,8 @@ class Watchdog:
     def __init__(self, channel: Channel, is_needed: Callable[[], bool] = lambda: True) -> None:
         self._channel = channel
         self._is_needed = is_needed
-        # Silence is counted in checks, not seconds, so that a pause of this process is not blamed on the peer.
+        # Measure the peer's silence by counting the periodic checks that found no new data. With elapsed time, a pause of this
+        # process would make a healthy peer look frozen.
         self._num_reads = self._num_missed = 0
         asyncio.get_running_loop().call_later(_PING_SECONDS, self._check)
 
@@ -243,7 +244,7 @@ class Watchdog:
 def _bind_calls(sock: socket.socket) -> tuple[Callable[[bytes, int], int], Callable[[], bytes]]:
     """Return the functions that write and read a non-blocking socket.
 
-    The native ones keep the GIL, which saves thread switches.
+    Prefer the C++ versions. They do not release the GIL for these short calls, which avoids switches to other Python threads.
     """
     if native.send_now is not None and type(sock) is socket.socket:
         return partial(native.send_now, sock.fileno()), partial(native.receive_now, sock.fileno())
@@ -278,6 +279,7 @@ def _get_decoder(kinds: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(kinds, dec_hook=_decode_error)
 
 
-# Decoded messages are cached, because the ranks of a request mostly report the same pages and can share one block table.
+# Cache decoded messages by their bytes. An engine's ranks mostly send identical block lists for a request, so each list is
+# decoded and stored only once.
 _decode_from_rank = lru_cache(32)(_get_decoder(FromRank).decode)
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=_encode_error)

@@ -1,4 +1,4 @@
-"""The prefill sidecar's rules for requests on a direct path, from device to device. Pure (no I/O)."""
+"""Checks requests for GPU-to-GPU KV transfers on the prefill sidecar, and classifies their failures. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket 
 def make_pattern_offer(
     key: int, probe: m.Request, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
 ) -> tuple[m.Offer, m.Pages, m.Resident]:
-    """Return the messages that announce a test pattern as if it were a prompt's KV, to verify a GPU-to-GPU path.
+    """Return the messages that announce known test data as if it were a prompt's KV, to verify a GPU-to-GPU path.
 
-    The pattern is in the prefill rank's block ``spare``, which is repeated to fill one block of the decode rank.
+    ``spare`` is the ID of the prefill rank's block that holds the test data. If the decode rank has larger blocks, that block is
+    listed several times to fill one of them.
     """
     count = 1 if probe.view else min(_MAX_PATTERN_BLOCKS, -(-ticket.layout.block_tokens // block_tokens))
     offer = m.Offer(

@@ -106,7 +106,7 @@ class RankPort(Protocol):
 
 
 def name_shard(name: RequestId, shard: int, num_shards: int) -> RequestId:
-    """Return the hand-off name for one of a rank's KV head shards: ``name#shard``, or ``name`` if there is only one."""
+    """Return the hand-off name for one shard of a rank's KV heads: ``name#shard``, or just ``name`` if there is one shard."""
     return name if num_shards == 1 else RequestId(f"{name}#{shard}")
 
 
@@ -260,8 +260,8 @@ class Exchange:
     def _end_push(self, order: sends.StartPush, report: HandoffReport | None, error: KvferryError | None) -> None:
         if order.path is DevicePath.RDMA and report is not None:
             report = dataclasses.replace(report, path=Path.RDMA_DIRECT)
-        # Before confirming the transfer, check that the rank has not withdrawn this KV, because it may have reused the blocks
-        # while this sidecar was frozen. A negative key stands for a test pattern, which is never withdrawn.
+        # Do not confirm the transfer if the prefill rank has withdrawn this KV. The rank may have reused the blocks while this
+        # sidecar was stalled, so the sent data could be wrong. Test transfers have negative keys and need no check.
         if order.call in self._pushes and order.key > 0 and self._rank.is_revoked(order.key):
             why = "the prefill rank withdrew it while it was being sent"
             self._step_offers(Withdraw(order.key, make_refusal(order.ticket.grant.request, why)))

@@ -149,7 +149,8 @@ class _Fill(Struct, eq=False):
     setback: KvferryError | None = None
     may_retry: bool = False
     blames_path: bool = False
-    # Whether the decode rank may leave its cached blocks out of later requests. Every prefill rank's response must allow that.
+    # Whether later requests may list only the blocks to fill, instead of the block table from the start of the prompt. It stays
+    # True only if every prefill rank's response permits that.
     allows_offset: bool = True
 
 
@@ -235,8 +236,8 @@ class FillTable:
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
         for address, request in order.sources:
-            # A RETURN request only reports that a NIXL read has ended. It does not say whether this rank will request more of the
-            # prompt's KV, so it leaves the record of unfinished hand-offs unchanged.
+            # This method tracks which prefill ranks still expect more requests for a prompt's KV. A RETURN request only reports
+            # the end of a NIXL read and says nothing about that, so skip it.
             if request.action is Action.RETURN:
                 continue
             key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
@@ -256,7 +257,7 @@ class FillTable:
 
     def _call(self, fill: _Fill, ticket: Ticket | None) -> None:
         for source, (address, request) in enumerate(fill.order.sources):
-            # The answer of a redundant prefill rank is not awaited, because another rank sends the same KV.
+            # A request is marked redundant if another prefill rank sends the same KV. Send it, but do not wait for its response.
             if not request.is_redundant:
                 fill.pending[source] = ()
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))
@@ -275,8 +276,8 @@ class FillTable:
 
     def _end_grant(self, fill: _Fill, error: KvferryError | None) -> None:
         is_direct = fill.order.path is not DevicePath.STAGED
-        # If the GPU blocks could not even be opened for writing, no prefill rank has been asked yet, so another path can be
-        # tried.
+        # A GPU-to-GPU receive that fails while its destination is being prepared has sent no request yet. The prefill ranks thus
+        # still have the KV, and the decode rank may retry on another path.
         fill.may_retry |= is_direct and fill.state is FillState.OPENING
         self._move(fill, FillEvent.CLOSED)
         if fill.state is FillState.GONE:
@@ -326,8 +327,8 @@ class FillTable:
             reports = reports + answer.reports
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
-        # If the decode rank could not use its configured GPU-to-GPU path, add the reason to the transfer reports. The prefill
-        # side, which creates the reports, may not know it, because the gRPC API of older kvferry versions has no field for it.
+        # If the decode rank fell back from GPU-to-GPU transfers to host memory, add its reason to the transfer reports. The
+        # prefill sidecar writes those reports, but does not receive the reason if it runs an older kvferry version.
         if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

@@ -36,9 +36,10 @@ class Policy(Protocol):
         """Return how many decode ranks must receive a prompt's KV before the prefill rank may free it."""
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        """Return an error if a request comes from a decode rank for which this prompt's KV is not meant, and otherwise None.
+        """Return an error if the requesting decode rank is not an intended receiver of this prompt's KV, otherwise None.
 
-        ``requested`` identifies each earlier request by its decode rank's index and its segment number, to detect duplicates.
+        ``requested`` is used to detect duplicates. For each earlier request, it has the decode rank's index and the index of the
+        part of the prompt (segment) that was requested.
         """
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:

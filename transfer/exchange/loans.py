@@ -50,7 +50,8 @@ class Loans:
     def __init__(self, pool: Ticket | None, now: Callable[[], float]) -> None:
         self._pool = pool
         self._now = now
-        # The IDs of NIXL reads start at a random number, so that a late message cannot match a read of the next session.
+        # Start the IDs of NIXL reads at a random number, so that a late message from before a restart or reconnect cannot be
+        # mistaken for one about a new read.
         self._numbers = count(secrets.randbits(62))
         self._open: dict[int, _Lending] = {}
         self._compatible: Ticket | None = None
@@ -62,9 +63,10 @@ class Loans:
         on_end: Callable[[KvferryError | None], None],
         exposed: Exposed | None = None,
     ) -> Callable[[], object]:
-        """Pass a description of the decode rank's destination blocks to ``on_open``, in preparation for a NIXL read.
+        """Prepare a NIXL read: call ``on_open`` with a ticket that describes the decode rank's destination blocks.
 
-        ``on_end`` is called at once, because the rank reads the KV itself and there is no peer's write to wait for.
+        ``on_end`` signals that no peer can write those blocks any more. It is called at once, because with NIXL the decode rank
+        pulls the KV and no peer writes them.
         """
         if self._pool is None:
             on_end(make_path_error(DevicePath.NIXL, "the sidecar does not support it"))

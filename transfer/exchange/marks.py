@@ -43,8 +43,8 @@ class Marks:
             memory_fence()  # The sidecar must be able to see the revocation before this rank reuses the offer's memory.
 
     def is_revoked(self, key: int) -> bool:
-        # Finish reading the KV before checking whether the rank has revoked it. In the reverse order, the rank could revoke and
-        # overwrite the KV unnoticed.
+        # The fence orders the caller's earlier reads of the KV before this check. If the CPU made the check first, the rank could
+        # revoke and overwrite the KV between the two without being noticed.
         memory_fence()
         return self.fd < 0 or self._entries[key % _NUM_ENTRIES] >= key
 

@@ -86,7 +86,11 @@ class Kind(IntEnum):
     """Whether a hand-off is between vLLM engines or between users of the Python ``Client``. :mod:`.kinds` has the rules."""
 
     VLLM = 0
-    """Between vLLM engines. A digest identifies the KV, and each request states how many decode ranks will read it."""
+    """A hand-off between vLLM engines.
+
+    Both sides send a digest, which must match to show that they mean the same KV. Each decode rank's request states how many
+    ranks will read that KV.
+    """
     CLIENT = 1
     """Between two users of the Python ``Client``, such as SGLang.
 
@@ -125,8 +129,8 @@ class Loan(Struct, frozen=True, omit_defaults=True):
         token: The ID of the prefill rank's cache, which changes when that rank restarts.
         description: The NIXL metadata of that cache. It is sent only with the test transfer that verifies the path.
         source: The prefill rank's index in ``Fill.sources``.
-        is_by_token: Whether the block sizes differ, and partial blocks must be addressed in the token-major layout that
-            ``formats.order_by_token`` returns.
+        is_by_token: Whether the two ranks' block sizes differ, so that parts of blocks are read. Both caches are then addressed
+            in token-major order (``formats.order_by_token``).
     """
 
     number: int
@@ -238,19 +242,21 @@ class Call(Message, frozen=True, tag=2):
 
 
 class Answer(Message, frozen=True, tag=3):
-    """The response to a request for KV: its final outcome or, for a WATCH request, the blocks that can be supplied so far.
+    """The response to a decode rank's request for KV.
+
+    It is either the final outcome, or a progress update for a request that subscribes to the prefill's progress (WATCH).
 
     Attributes:
-        promised: None in the final response. Otherwise it counts, for each KV cache group, how many of the decode rank's missing
-            blocks the sender can supply without another prefill step. If the decode rank requests parts of blocks for resharding,
-            it instead has the number of leading tokens that are computed.
+        promised: None in the final response. In a progress update, the number of missing blocks per KV cache group that the
+            decode rank may now request. A decode rank with a different sharding instead gets the number of computed tokens.
         split_tokens: The token at which the prefill instance stops, if the decode instance computes the rest of the prompt.
         loan: The blocks to read by NIXL. ``promised`` is then an empty tuple, because a final response follows.
-        tokens: After a test transfer, the ID of each prefill rank's cache. Later requests repeat it to detect restarts.
+        tokens: Cache IDs, not prompt tokens. A test transfer returns one for each prefill rank, and later requests repeat it so
+            that a restart of that rank is detected.
         may_retry: Whether only the GPU-to-GPU path has failed, so that every prefill rank still has the KV for a retry.
         blames_path: Whether a GPU-to-GPU transfer has failed or stalled. ``may_retry`` implies that.
-        allows_offset: In response to a WATCH request or a test transfer, whether later requests may list their destination blocks
-            from :attr:`Request.first_block` on, without the prompt's earlier blocks. That needs equal block sizes.
+        allows_offset: Whether later requests may list only the blocks to fill, instead of the block table from the start of the
+            prompt. It is set in responses to WATCH requests and test transfers, and requires equal block sizes.
     """
 
     id: int = 0
@@ -344,7 +350,10 @@ class Offer(Message, frozen=True, tag=11):
 
 
 class PageState(IntEnum):
-    """Where the sidecar can read an offered block. In every state but UNKNOWN, the block needs no further prefill step."""
+    """Whether and where the prefill sidecar can read one block of a prompt's KV.
+
+    In every state but UNKNOWN, the block is available or will become so without the engine scheduling another prefill step.
+    """
 
     UNKNOWN = 0
     DOWNLOADING = 1
@@ -362,7 +371,8 @@ class Pages(Message, frozen=True, tag=12):
     """Tells the sidecar where it can read ``count`` of a prompt's blocks, from index ``first`` on.
 
     Attributes:
-        state: The blocks' new state. ON_DEMAND is applied only to blocks whose state is still UNKNOWN.
+        state: The blocks' new state. ON_DEMAND (copied from the GPU on request) never overrides a state that was reported
+            earlier.
         is_leased: Whether ``blocks`` are staging slots in host memory, which the rank must keep until the sidecar sends
             :class:`Drained` or :class:`Released`.
         end_token: The number of leading tokens that have been computed in all full-attention cache groups.
@@ -398,8 +408,8 @@ class Staged(Message, frozen=True, tag=14):
 class Withdraw(Message, frozen=True, tag=15):
     """Tells the sidecar that a prompt's KV is no longer available, which fails the decode ranks' requests for it.
 
-    ``may_return`` means that the prefill was preempted and may run again. If no decode rank has requested the KV so far, later
-    requests then wait for that run.
+    ``may_return`` means that the prefill was preempted and may run again. Later requests then wait for the recomputed KV instead
+    of failing, provided that no decode rank had requested the KV before the preemption.
     """
 
     key: int
@@ -467,10 +477,10 @@ class Exposed(Message, frozen=True, tag=19):
 
 
 class Resident(Message, frozen=True, tag=20):
-    """Reports that a prompt's blocks from index ``first`` on are computed, and which ``blocks`` of the GPU cache hold them.
+    """Tells the sidecar which ``blocks`` of the GPU cache hold a prompt's computed KV, from the prompt's block ``first`` on.
 
-    If ``blocks`` is empty, GPU-to-GPU transfers cannot read this prompt. If the cache has several groups, ``blocks`` belong to
-    the first, and the prompt's last message has the block tables of the others in ``other_groups``.
+    An empty ``blocks`` means that GPU-to-GPU transfers cannot read this prompt. With several KV cache groups, ``blocks``
+    describes group 0, and the prompt's last message lists the other groups' blocks in ``other_groups``.
     """
 
     key: int
@@ -527,9 +537,9 @@ class Unstage(Message, frozen=True, tag=31):
 
 
 class Drained(Message, frozen=True, tag=32):
-    """Tells the prefill rank to free a range of staging slots, because every decode rank has received their KV.
+    """Tells the prefill rank to free the host-memory copy of a range of blocks, because every decode rank has received it.
 
-    The range is the one that the rank staged in advance, starting at the prompt's block ``first``.
+    ``first`` identifies the range by the index of its first block in the prompt.
     """
 
     key: int

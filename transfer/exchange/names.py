@@ -18,9 +18,10 @@ _MAX_NAMES = 4096
 
 
 class Names:
-    """The hand-off names that one rank has recently ended or been asked for.
+    """Remembers the names of a prefill rank's hand-offs that have recently ended or that decode ranks have requested.
 
-    If the rank is waiting for a name, methods return the ``Expected`` messages that notify it.
+    The prefill rank can ask to be notified when a name is requested. The methods return any notifications that are due as
+    ``Expected`` messages, which the caller sends to the rank.
     """
 
     def __init__(self) -> None:
@@ -42,9 +43,10 @@ class Names:
         return self._causes.get(name)
 
     def admit(self, name: RequestId, *, is_unique: bool, is_repeat: bool = False) -> bool:
-        """Return whether the prefill rank may start a hand-off called ``name``, which a decode rank may already have cancelled.
+        """Return whether the prefill rank may start a hand-off called ``name``. It may not if that name was already cancelled.
 
-        If ``is_unique`` is set, a cancelled name stays refused. Otherwise it is refused only once.
+        If ``is_unique`` is set, names are never reused, so a cancelled name stays refused. Otherwise it is refused only once. A
+        prefill that restarts after preemption (``is_repeat``) is also refused if its earlier hand-off has ended.
         """
         if is_repeat and name in self._ended:
             return False

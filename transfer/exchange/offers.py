@@ -74,7 +74,7 @@ _DEVICE_BACKOFF_SECONDS = 300.0
 # Each served request adds its fraction of the prompt's KV to a total. The hand-off is complete once that total reaches this
 # value, which is just below 1 to allow for floating-point rounding.
 _WHOLE = 1 - 1e-9
-# Failure reports use this address for a decode rank whose request has no destination blocks, and therefore no address.
+# A placeholder for the decode rank's address in failure reports. Only requests that name destination blocks carry the real one.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
 
@@ -262,8 +262,8 @@ class OfferTable:
         if offer is None or offer.is_closed:
             return
         if isinstance(event, m.Layers):
-            # A transfer completes once it has sent all layers. Hold back the last layer, so that this cannot happen before the
-            # prefill rank has reported the blocks as fully computed.
+            # Count at most all but one layer as ready here. Sending the last layer completes the transfer, which must not happen
+            # until the prefill rank has reported the blocks as fully computed.
             offer.num_layers = min(event.count, self._layout.layers - 1)
         elif isinstance(event, m.Resident):
             offer.pages.add_resident(event)
@@ -410,9 +410,9 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # Record that a decode rank is waiting for this KV. If the prefill is preempted from now on, the hand-off fails for good
-        # instead of restarting with the prefill. A request that only asks for progress (WATCH) counts too, because the decode
-        # rank reserves host memory for the blocks that are reported to it.
+        # From now on, a preemption of the prefill fails the hand-off instead of restarting it, because a decode rank is waiting
+        # for this KV. That includes a rank that has only subscribed to progress (WATCH), because it reserves host memory for the
+        # blocks that are reported to it.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -440,10 +440,10 @@ class OfferTable:
             self._note_credit(send, offer, ticket)
 
     def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Record which tokens a decode rank has requested, and tell it which further blocks it may request.
+        """Record which tokens a decode rank has requested, and announce any further blocks that it may now request.
 
-        The decode rank learns of blocks that are still being computed only after it has requested the finished blocks. Otherwise
-        it would request both together, and the finished blocks would wait for the unfinished ones.
+        Blocks that are still being computed are announced only after the finished ones have been requested. Otherwise one request
+        would cover both, and the finished blocks would be delayed.
         """
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
@@ -452,7 +452,10 @@ class OfferTable:
                 self._promise(watch, offer)
 
     def _reject(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
-        """Fail a hand-off whose KV does not fit a request, and count it as a failed transfer although nothing was sent."""
+        """Fail a hand-off because a decode rank's request does not match the prompt's KV, for example in its block count.
+
+        It is recorded as a failed transfer to that rank, although nothing was sent.
+        """
         target = send.ticket.target if send.ticket else _UNKNOWN_READER
         offer.tallies.setdefault(target, Tally(self._now, send.request.trace))
         self._close(offer, error)
@@ -510,9 +513,8 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
-        # A request with num_blocks == 0 comes from a decode rank that shards its KV differently. That rank cannot use block
-        # counts, so tell it how many tokens are computed, which lets it request their KV. The final response lacks that number,
-        # so this progress message is sent even if the prefill has already ended.
+        # A decode rank with a different KV sharding (num_blocks == 0) tracks progress in tokens instead of blocks, so send it the
+        # number of computed tokens. Do so even if the prefill has ended, because the final response omits that number.
         if not request.num_blocks and offer.pages.end_token > sum(send.promised):
             send.promised = (offer.pages.end_token,)
             self._commands.append(Respond(send.call, Answer(promised=send.promised)))
@@ -528,9 +530,10 @@ class OfferTable:
             self._commands.append(Respond(send.call, Answer(promised=promised, allows_offset=self._allows_offset(request))))
 
     def _allows_offset(self, request: Request) -> bool:
-        """Return whether a decode rank may leave the prompt's earlier blocks out of its requests.
+        """Return whether a decode rank's requests may list only the blocks to fill, instead of its whole block table.
 
-        It may unless block sizes differ or layers have sliding windows, because only those cases need absolute token positions.
+        They may not if the block sizes differ or layers have sliding windows, because planning those copies needs each token's
+        position in the whole prompt.
         """
         return request.block_tokens == self._size and not self._layout.windows
 
@@ -559,8 +562,8 @@ class OfferTable:
     def _find_source(self, send: _Send, offer: _Offer, ticket: Ticket, cursor: int) -> Source | None:
         request = send.request
         max_staged = self._max_staged
-        # Copy only enough blocks to host memory to fill segment_blocks blocks of the decode rank. That takes one extra block if
-        # the two ranks' block sizes differ, because their block boundaries need not line up.
+        # The decode rank has asked for the KV in parts of `segment_blocks` blocks, so copy at most one such part to host memory
+        # at a time. Allow one extra block if the ranks' block sizes differ, because their boundaries need not line up.
         if request.segment_blocks:
             theirs = ticket.layout.block_tokens
             max_staged = min(max_staged, -(-request.segment_blocks * theirs // self._size) + (theirs != self._size))
@@ -568,7 +571,10 @@ class OfferTable:
         return choose_source(offer.pages, send.reading, ticket, request.first_block * self._size, cursor, max_staged, uses_device)
 
     def _watch_pages(self, offer: _Offer, unwanted: tuple[Run, ...] = ()) -> None:
-        """Ask the prefill rank to report each ready layer or block at once, and not to stage the block ranges in ``unwanted``."""
+        """Tell the prefill rank that a transfer is waiting, so that it reports each ready layer or block without delay.
+
+        ``unwanted`` has the block ranges that the decode side has cached, which the rank need not copy to host memory.
+        """
         if not offer.is_watched:
             offer.is_watched = True
             self._commands.append(m.Watched(offer.terms.key, unwanted))
@@ -577,7 +583,8 @@ class OfferTable:
         """Have the rank copy the next segment from its GPU while the current one is sent, unless it is in host memory already."""
         if send.request.pieces:
             return
-        # Ignore a staging pool that is too small for the next segment. That error is reported when the segment is due.
+        # ConfigError means that the host staging pool is too small for the next part of the KV. This copy is only a prefetch, so
+        # skip it. The error is raised again when that part has to be sent.
         with suppress(ConfigError):
             if (source := self._find_source(send, offer, ticket, send.end)) and source.state is PageState.ON_DEMAND:
                 send.ahead = _Ahead(next(self._jobs), source.end)
@@ -650,8 +657,8 @@ class OfferTable:
         tally.begin(self._now)
         grant = ticket.grant
         if send.request.segment_blocks and send.end < grant.tokens and send.source is not PageState.ON_DEVICE:
-            # Have the rank copy the next part of the KV to host memory while the current part is sent. Do not do so during a
-            # GPUDirect transfer: if that fails, the current part is the one that must be copied to host memory and resent.
+            # Have the prefill rank copy the next part of the KV to host memory while the current part is sent. GPUDirect sends
+            # skip this prefetch, because after a failure it is the current part that must be copied to host memory and resent.
             self._stage_ahead(send, offer, ticket)
         if (send.cursor, send.end) != (grant.cached_tokens, grant.tokens):
             targets = grant.blocks[: -(-send.end // ticket.layout.block_tokens)]
@@ -728,9 +735,9 @@ class OfferTable:
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # Each served request adds its share of the prompt to a total, and the KV is freed when the total reaches 1. A GPU-to-GPU
-        # request for one of several KV cache groups adds nothing, because the decode rank may still need other groups. That rank
-        # completes the total later, by requesting the remaining KV through host memory or by sending FINISH.
+        # `share` is the fraction of the prompt that this request delivered, and the KV is freed once the shares add up to 1. A
+        # GPU-to-GPU request for a single KV cache group counts as 0, because the decode rank may still need other groups. The KV
+        # is then freed once that rank has fetched the rest through host memory or has sent FINISH.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
@@ -788,8 +795,8 @@ class OfferTable:
             self._refuse(send.action, error)
 
     def _refuse(self, action: Wait, error: KvferryError) -> None:
-        # Report a ProtocolError as StaleGrantError here. A router that waits for a prefill to start (the AwaitStart RPC) would
-        # take a ProtocolError to mean that the engine does not support that RPC.
+        # Never answer the router's AwaitStart RPC with ProtocolError, because the router would conclude that the engine does not
+        # support that RPC. Send the same message as StaleGrantError instead.
         if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
             error = StaleGrantError(error.what, where=WHERE, why=error.why)
         self._commands.append(Respond(action.call, Answer(error=error)))

@@ -26,14 +26,15 @@ class PageTable:
         self.block_tokens = block_tokens
         self._states = bytearray(num_blocks)
         self._blocks = [0] * num_blocks
-        self._leases: dict[int, int] = {}  # Maps the first block of each range that occupies staging slots to that range's end.
+        # The ranges [first, end) of the prompt's blocks that are staged in host memory, as a mapping from first to end.
+        self._leases: dict[int, int] = {}
         self._served: list[Run] = []  # Each entry is a range of tokens that one decode rank has received or does not need.
         self.resident: PageTable | None = None
         """The prompt's block IDs in the rank's GPU cache, from which GPU-to-GPU transfers read."""
         self.is_scattered = False
-        """Whether GPU-to-GPU transfers cannot read the prompt, because the layers of some block have different block IDs."""
+        """Whether some block's layers are stored under different block IDs, which rules out GPU-to-GPU transfers."""
         self.end_token = 0
-        """The number of leading tokens that decode ranks with another sharding may read before the prefill has finished."""
+        """How many leading tokens are computed. Decode ranks with a different KV sharding can fetch them during the prefill."""
         self._other_groups: tuple[tuple[int, ...], ...] = ()
 
     @property
@@ -81,9 +82,10 @@ class PageTable:
         return resident._blocks[: None if end < 0 else end], len(self._states)
 
     def cover(self, token_runs: Iterable[Run]) -> list[Run]:
-        """Return the index ranges of the prompt's blocks that hold the token ranges ``token_runs``.
+        """Convert the token ranges ``token_runs`` to ranges of indices into the prompt's blocks.
 
-        For tokens beyond the prompt's blocks, the last block is repeated as padding.
+        A token range can extend past the prompt if the decode rank has larger blocks. The prompt's last block is then repeated as
+        padding.
         """
         runs = []
         total = len(self._states)
@@ -106,7 +108,7 @@ class PageTable:
         return self._states.count(PageState.READY, first, end) == end - first
 
     def count_promised(self, low: int, high: int) -> int:
-        """Return how many leading tokens of [low, high) the rank can supply without another prefill step."""
+        """Return how many leading tokens of [low, high) have KV that is available, or will be without another prefill step."""
         unknown = self._states.find(
             PageState.UNKNOWN, min(low // self.block_tokens, len(self._states) - 1), -(-high // self.block_tokens)
         )
@@ -121,7 +123,7 @@ class PageTable:
         return max(0, (first + len(states) - num_left) * self.block_tokens - low)
 
     def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
-        """Convert token ranges to ranges of whole blocks, and keep those with a block that the prefill rank cannot supply yet."""
+        """Return the ranges of whole blocks within ``token_runs`` in which the prefill rank has yet to report some block."""
         runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
         return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 
@@ -134,7 +136,8 @@ class PageTable:
         size = self.block_tokens
         for first, end in self._leases.items():
             is_served = _sum_overlaps(self._served, first * size, end * size) >= num_readers * (end - first) * size
-            # The prompt's last block stays staged, because it may be sent again as padding if the decode rank has larger blocks.
+            # Keep the range with the prompt's last block in host memory. If the decode rank has larger blocks, that block may be
+            # sent again to pad the decode rank's last block.
             if is_served and end < len(self._states) and not _sum_overlaps(in_use, first, end):
                 drained.append(first)
         for first in drained:

@@ -30,9 +30,10 @@ class Serial:
         self._is_running = False
 
     def run(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Call ``step`` under the lock.
+        """Call the event handler ``step`` with ``arguments`` while holding this object's lock.
 
-        From within another step or a ``with`` block on this object, queue it to run afterwards.
+        If the caller is itself a handler, or is inside a ``with`` block on this object, the call is deferred until that has
+        ended.
         """
         with self._lock:
             if self._is_running:

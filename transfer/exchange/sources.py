@@ -20,7 +20,11 @@ __all__ = ["Source", "choose_resident", "choose_source"]
 
 
 class Source(Struct, frozen=True):
-    """The next part of a request to send: the ranges of source blocks (``runs``) that hold its unsent tokens up to ``end``."""
+    """Where to read the next part of the KV that a decode rank has requested.
+
+    ``runs`` has the ranges of the prompt's blocks, ``state`` says which memory holds them, and ``end`` is the token at which the
+    part ends.
+    """
 
     state: PageState
     runs: list[Run]
@@ -30,10 +34,13 @@ class Source(Struct, frozen=True):
 def choose_source(
     pages: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int, max_staged: int, uses_device: bool
 ) -> Source | None:
-    """Return the longest range of whole blocks from token ``cursor`` on that can all be read from the same kind of memory.
+    """Choose the blocks to send next: as many as possible, from token ``cursor`` on, that are in the same kind of memory.
 
-    Return None if no block is readable yet. ``cursor`` counts from the request's first destination block, which starts at the
-    decode rank's token ``shift``. Raises ConfigError if ``max_staged`` local blocks cannot hold one block of the decode rank.
+    Return None if no block is readable yet. ``cursor`` is relative to the start of the request, and ``shift`` is the token offset
+    of that start in the decode rank's block table.
+
+    ``max_staged`` limits the blocks that are copied from the GPU to host memory at once. Raises ConfigError if that is too few to
+    fill one block of the decode rank.
     """
     ours = pages.block_tokens
     theirs = ticket.layout.block_tokens

@@ -12,7 +12,10 @@ __all__ = ["Tally", "sum_reports"]
 
 
 class Tally(Struct):
-    """The transfers to one decode rank, and the time during which any was running. Overlapping time counts once."""
+    """Statistics of the transfers that send one prompt's KV to one decode rank.
+
+    ``busy_seconds`` is the time during which at least one of them was running.
+    """
 
     started_at: float
     trace: dict[str, str] | None
@@ -41,7 +44,8 @@ def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, 
     if len(reports) == 1 and not detail and num_tokens in (0, last.tokens):
         return last
     return HandoffReport(
-        # Report the shortest request ID, which is the original one. The transfers of later segments add a suffix to it.
+        # If a prompt is sent in several transfers, the later ones append a suffix to the request ID. The shortest ID is therefore
+        # the original one.
         min([report.request for report in reports], key=len),
         last.source,
         last.target,

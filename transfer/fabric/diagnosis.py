@@ -100,21 +100,22 @@ _RULES = (
     _Rule(None, Signal.OUT_OF_BUFFER, "packets without a receive buffer", per=Signal.RECEIVED_PACKETS),
 )
 
-# The packet count that error ratios use if a port reports none, as mlx5 does in a pod that shares the device. It equals about 30
-# ms of traffic at 100 Gb/s.
+# Error thresholds are ratios of errors to packets. This packet count is assumed if a port reports none, as mlx5 does in a pod
+# that shares the device. It equals about 30 ms of traffic at 100 Gb/s.
 _ASSUMED_PACKETS = 100_000
 
 
 def classify(counts: Counts, ambiguous: Collection[Signal] = ()) -> Diagnosis:
-    """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up.
+    """Return the likely cause of a slow link, given the increases of its NIC or TCP counters over one interval.
 
-    The ``ambiguous`` counters are listed as evidence, but never determine the diagnosed cause.
+    ``counts`` may be the sum of both ends' counters. Counters in ``ambiguous`` are listed as evidence, but never determine the
+    cause.
     """
     causes = []
     evidence = []
     for rule in _RULES:
-        # For TCP, ECN marks are compared with the packets sent, because a sender learns of them from ACKs and counts no received
-        # packets.
+        # If the packet counter that a rule's ratio refers to is missing, use the packets sent. That is the case for TCP's ECN
+        # marks, which the sender learns of from ACKs without counting received packets.
         count = counts.get(rule.signal, 0)
         num_packets = counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
         if count >= max(rule.min_count, rule.min_ratio * (num_packets or _ASSUMED_PACKETS)):

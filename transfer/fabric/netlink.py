@@ -38,7 +38,7 @@ _DCB_ATTR_IEEE_PFC = 2
 _DCB_ATTR_IEEE_APP_TABLE = 3
 _IEEE_8021QAZ_APP_SEL_DSCP = 5
 
-# From rdma/rdma_netlink.h. A message type is the client, RDMA_NL_NLDEV, followed by 10 bits of command.
+# Constants from rdma/rdma_netlink.h. A message type is (RDMA_NL_NLDEV << 10) | command, where RDMA_NL_NLDEV is 5.
 _NETLINK_RDMA = 20
 _NLDEV_GET = 5 << 10 | 1
 _NLDEV_STAT_GET = 5 << 10 | 17

@@ -20,7 +20,8 @@ from kvferry.transfer.fabric.diagnosis import Signal
 __all__ = ["TcpConnections", "TcpSample"]
 
 _LIBC = ctypes.CDLL(None)
-# Delayed ACKs and scheduling add about this much to the round-trip time without any queue.
+# A connection counts as queueing only if its round-trip time exceeds twice its minimum by this margin. Delayed ACKs and
+# scheduling add about this much even on an idle network.
 _MIN_QUEUEING_MICROSECONDS = 2000
 _TCP_INFO = struct.Struct("=2xB65xI28xI44xI4xI8xQQ12xI16xI")
 

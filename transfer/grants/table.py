@@ -69,9 +69,10 @@ __all__ = [
 
 
 def writable(layout: Layout, grant: Grant) -> Extents:
-    """Return the extents that the writer of ``grant`` may modify. Raises ProtocolError if all tokens are already cached.
+    """Return the byte ranges of the pool that a sender may write under ``grant``.
 
-    Sliding windows are ignored, because a prefill chunk may send tokens that fall outside the prompt's final window.
+    They include the tokens before a layer's sliding window, because an early prefill chunk may send tokens that the final window
+    no longer covers. Raises ProtocolError if the receiver has cached all tokens, so that there is nothing to write.
     """
     (offsets,), lengths = find_writable_planes(layout, grant).one_by_one()
     return Extents(offsets, lengths)
@@ -270,7 +271,9 @@ class GrantTable:
         return self._end(self._find(grant, epoch), GrantEvent.REVOKED, error)
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[Grant, OwnerId]:
-        """Remove a complete grant so that the decode side can use its blocks, and return the grant and the blocks' owner.
+        """Hand the blocks of a finished, verified transfer over to the decode side, and stop tracking its grant.
+
+        Return the grant and the ID of the owner that holds those blocks.
 
         Raises:
             InternalError: The grant is not complete yet.

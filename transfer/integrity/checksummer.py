@@ -39,8 +39,8 @@ log = logging.getLogger(__name__)
 
 # Up to this many bytes are hashed on the calling thread, because waking another thread would take about as long.
 _MAX_INLINE_BYTES = 512 << 10
-# If a transfer is complete except for its checksums, up to this many bytes are hashed on the calling thread instead of in the
-# background. The value is twice what --verify=sampled hashes for a write of the maximum size.
+# Once a transfer waits only for its checksums, up to this many bytes are hashed on the calling thread, because background hashing
+# has nothing left to overlap with. This is twice what --verify=sampled hashes for the largest single write.
 _MAX_AWAITED_BYTES = 16 << 20
 # No new background job is started if at most this many of a transfer's bytes remain to be hashed. They are hashed when the
 # transfer ends.
@@ -87,8 +87,8 @@ class Checksummer:
         self._thread: threading.Thread | None = None
         self._workers: native.HashWorkers | None = None
         self._is_closed = False
-        # Caches which layers and bytes the latest hand-off's checksums covered, because looking that up by its two layouts is
-        # slow.
+        # Which layers and bytes to hash for the latest pair of local and receiver layouts. The next hand-off with the same pair
+        # reuses this, which avoids a slow cache lookup by layout.
         self._geometry: _Geometry | None = None
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
@@ -148,9 +148,11 @@ class Checksummer:
         while (item := self._queue.get()) is not None and not self._is_closed:
             try:
                 item[1]()
-            except Exception:  # One failure must not block later hand-offs.
+            except Exception:  # Keep this thread running after a failed job, because later hand-offs need it for their checksums.
                 log.exception("checksum computation failed %s", shown(request=item[0].request, grant=item[0].grant))
-            del item  # The work item would otherwise keep its hand-off alive while this thread is idle.
+            # Drop the reference to the finished job, which would keep its hand-off in memory while this thread waits for the
+            # next.
+            del item
 
 
 class RunningChecksums:
@@ -166,8 +168,8 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        # The tokens and destination blocks that remain to be hashed. When leading tokens are ready early, advance_tokens() gives
-        # them a hasher of their own and removes them from here, so that they are not hashed twice.
+        # Describes the tokens and blocks to checksum. If leading tokens are hashed early, advance_tokens() removes them from this
+        # range so that they are not hashed twice.
         self._grant = grant
         # One hasher for each range of tokens whose hashing has started before the rest of the prompt was ready.
         self._parts: list[native.Hasher] = []
@@ -200,16 +202,20 @@ class RunningChecksums:
                 self._checks._start_hashing(self._parts[-1])
 
     def advance_all(self) -> bool:
-        """Record that all of the transfer's KV is ready to be hashed. Return whether a background thread hashes what remains."""
+        """Start hashing the rest of the transfer's KV in the background, now that all of it is ready.
+
+        Return True if all hashing has been passed to a background thread, and False if the rest is too small to be worth that.
+        """
         self._start(self._num_steps, _MAX_INLINE_BYTES)
         return self._num_started == self._num_steps
 
     def finish(self, on_done: ChecksumCallback, *, is_awaited: bool = False) -> Sequence[int] | None:
-        """Finish hashing the transfer's blocks, and return their checksums if few enough bytes remain for this thread.
+        """Finish computing the transfer's checksums, on this thread if little remains to hash and otherwise in the background.
 
-        Otherwise return None, and pass the checksums to ``on_done`` on a background thread. ``is_awaited`` means that all data
-        has been transferred. The calling thread then hashes more bytes itself, because there is no transfer left for background
-        hashing to overlap with.
+        In the first case, return the checksums. In the second, return None and pass them to ``on_done`` later.
+
+        Set ``is_awaited`` if all data has been transferred. That raises the limit for hashing on this thread, because background
+        hashing has no transfer left to overlap with.
         """
         if (checksums := self.finish_inline(is_awaited=is_awaited)) is None:
             hashers = self._list_hashers()
@@ -231,8 +237,7 @@ class RunningChecksums:
     def _start(self, num_steps: int, min_bytes: int) -> None:
         """Start hashing the first ``num_steps`` layers on a background thread.
 
-        Do nothing if at most ``min_bytes`` of the transfer have yet to be passed to such a thread, because so little work is not
-        worth waking it.
+        Do nothing if the layers whose hashing has not started total at most ``min_bytes``, which is not worth waking a thread.
         """
         if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
             self._hasher = self._hasher or self._plan(self._grant)

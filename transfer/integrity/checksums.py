@@ -39,7 +39,7 @@ CHECKSUM_EVERY = {Verify.OFF: 0, Verify.SAMPLED: 64, Verify.FULL: 1}
 """Sampling interval in blocks for each verification mode. 0 disables checksums."""
 
 MAX_CHECKSUMS = 4096
-"""Maximum number of checksums per frame. Longer lists are split so that every frame but the last is full."""
+"""The maximum number of checksums in one control message. A longer list is sent as full messages and then the remainder."""
 
 _LAYOUT_CACHE_SIZE = 64  # The byte ranges to checksum are cached for this many distinct receiver layouts.
 
@@ -136,9 +136,9 @@ def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
 
 
 def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    # The code below finds the receiver's byte order by planning a copy into an imaginary pool with one block for each entry of
-    # grant.blocks. That list can be longer than the receiver's staging pool, because it includes placeholders for the parts of
-    # the prompt that were sent earlier. Enlarge the imaginary pool to fit it.
+    # Both ends hash bytes in the receiver's order, which is found below by planning a copy into a dummy pool with the receiver's
+    # layout. That pool needs one block per entry of grant.blocks. This can be more than the real pool has, because the list
+    # includes placeholders for blocks that were sent earlier.
     if len(grant.blocks) > target.blocks:
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked = checked_blocks(target, grant)
@@ -184,7 +184,7 @@ def _make_spaced_layout(target: Layout) -> Layout:
 
 
 def _to_block_major(layout: Layout, offsets: Offsets) -> Offsets:
-    """Convert offsets in a pool with ascending layers to those in a pool where all layers of a block are adjacent."""
+    """Translate byte offsets in a layer-major pool to the offsets that the same bytes would have in a block-major pool."""
     starts, _, sizes = np.array(layout.locate_pages(), np.int64).T
     layers = np.searchsorted(starts, offsets, side="right") - 1
     blocks, within = np.divmod(offsets - starts[layers], sizes[layers])

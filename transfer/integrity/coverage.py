@@ -16,10 +16,10 @@ Bounds = tuple[int, ...]
 
 
 class Coverage:
-    """A set of (layer, token) cells, stored as token intervals per layer.
+    """The set of (layer, token) pairs whose KV a transfer has covered so far, stored as token intervals per layer.
 
-    Adjacent layers with equal intervals share one *band*. Pages that arrive in order need only two or three bands, so the cost of
-    a claim does not depend on the number of layers.
+    Adjacent layers with equal intervals share one entry, called a *band*. Pages that arrive in order need only two or three
+    bands, so the cost of adding a range does not depend on the number of layers.
     """
 
     def __init__(self, layers: int) -> None:
@@ -35,7 +35,7 @@ class Coverage:
         end = span.first_token + span.tokens
         starts = self._band_starts
         stop = span.first_layer + span.layers
-        # Fast path: the span covers all layers at once.
+        # Fast path: the new tokens cover all layers, and all layers share one list of token intervals, so only that list changes.
         if starts == [span.first_layer, stop] and not _overlaps(self._intervals[0], first, end):
             self._intervals[0] = _insert_interval(self._intervals[0], first, end)
             self.cells += span.layers * span.tokens
@@ -100,7 +100,10 @@ def _overlaps(bounds: Bounds, first: int, end: int) -> bool:
 
 
 def _insert_interval(bounds: Bounds, first: int, end: int) -> Bounds:
-    """Return ``bounds`` with the non-overlapping interval [first, end) inserted."""
+    """Add the tokens [first, end) to the sorted intervals in ``bounds``, and return the result with adjacent ones merged.
+
+    The new interval must not overlap an existing one.
+    """
     index = bisect_right(bounds, first)
     before = bounds[: index - 1] if index and bounds[index - 1] == first else (*bounds[:index], first)
     after = bounds[index + 1 :] if index < len(bounds) and bounds[index] == end else (end, *bounds[index:])

@@ -68,8 +68,8 @@ class EventReader:
         for event in events:
             kind = event["type"]
             if kind == "BlockRemoved":
-                # Record the time of every eviction, even in a tier or cache group that is not mirrored, such as a recurrent
-                # state.
+                # `removed_at` is the time of the engine's latest eviction of any kind, so set it before filtering out the tiers
+                # and KV cache groups that are not mirrored.
                 self.removed_at = now
                 if self._follows(event):
                     removed += event["block_hashes"]
@@ -90,9 +90,8 @@ class EventReader:
         group = event.get("group_idx") or 0
         if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
             self._group = group
-            # Only the full-attention KV cache group is mirrored, and group 0 was assumed to be that group until this event. If
-            # the assumption was wrong, forget the block size that was read from group 0's events, because groups can differ in
-            # it.
+            # This event shows which KV cache group has full attention, and only that group is mirrored. Group 0 was assumed so
+            # far. If it is another group, forget the block size learned from group 0, because the two can differ.
             if group:
                 self.page_tokens = 0
         return group == (self._group or 0)
@@ -109,8 +108,8 @@ class EventReader:
             self.page_tokens = size
             self.clear(is_complete=self._has_all_events)
         tokens = _read_tokens(event)
-        # Skip an event whose tokens cannot be matched with its hashes. That happens with sliding-window layers, whose events can
-        # omit blocks.
+        # Skip an event that does not have one hash per block of tokens, because it is unknown which tokens each hash belongs to.
+        # Events of sliding-window layers can omit blocks in this way.
         if len(tokens) // size != len(event["block_hashes"]):
             self.is_complete = False
             return
@@ -136,17 +135,14 @@ class EventReader:
         return digest_salt(salt)
 
     def _seed_orphan(self, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
-        """Return the seed for hashing newly cached blocks whose parent block is not in the mirror, or None to ignore them.
+        """A hook for newly cached blocks whose parent block is unknown, so that their prefix hashes cannot be chained from it.
 
-        This base class always ignores such blocks.
+        A subclass can return a seed to use in place of the parent's hash. The default, None, leaves the blocks out of the mirror.
         """
         return None
 
     def _is_copy(self, event: KvEvent) -> bool:
-        """Return whether a block in ``event`` that is already mirrored means that the engine has cached a second copy of it.
-
-        If not, the engine has only reported the same block again.
-        """
+        """Return whether a block-stored ``event`` for a known block means a second cached copy, and not a repeated report."""
         return self._has_copies
 
 

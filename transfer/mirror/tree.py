@@ -22,9 +22,9 @@ class Segment(msgspec.Struct, gc=False, eq=False):
     """Consecutive cached blocks of a prompt, within which no other cached prompt branches off.
 
     Attributes:
-        names: The engine's hashes, packed as unsigned integers.
-        hashes: The routers' hashes, packed as signed integers.
-        depth: The number of blocks before it in its prompt.
+        names: The engine's own hash of each block, packed as unsigned integers.
+        hashes: The prefix hashes by which routers look these blocks up, packed as signed integers.
+        depth: The number of the prompt's blocks that precede this segment.
         is_fork: Whether other segments may branch off after its last block, in which case no block may be appended to it.
     """
 
@@ -62,9 +62,8 @@ class BlockTree:
         self._by_first: dict[int, Segment] = {}
         self._by_last: dict[int, Segment] = {}
         self._by_key: dict[int, Segment] = {}
-        # Routers identify a sequence of cached blocks by a hash of its tokens. With speculative decoding, the engine can cache
-        # several sequences with the same hash. This counts those beyond the first, so that routers are told that a hash is gone
-        # only when its last sequence is evicted.
+        # Counts, for each prefix hash that routers know, the additional block sequences that share it, as can happen with
+        # speculative decoding. Routers are told that a hash is gone only when the last such sequence is evicted.
         self._num_aliases = Counter[int]()
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
         # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
@@ -121,7 +120,8 @@ class BlockTree:
     def store(self, parent: int | None, new: Segment, *, counts_copies: bool) -> None:
         """Add the blocks in ``new`` to the tree, after the block whose engine hash is ``parent``.
 
-        The caller must first make that block the last of its segment, with :meth:`split_after`.
+        The tree stores consecutive blocks as one node, and can attach children only at a node's end. The caller must therefore
+        first call :meth:`split_after` on ``parent``.
         """
         names = new.list_names()
         if self._unsettled and not self._unsettled.isdisjoint(names):
@@ -167,9 +167,9 @@ class BlockTree:
         self._unsettled |= gone
 
     def remove_survivors(self) -> None:
-        """Remove the blocks that stayed in the tree after an eviction because the engine seemed to have a second copy of them.
+        """Remove the evicted blocks that were kept in the tree on the assumption that the engine had cached them twice.
 
-        Call this if the tree turns out to hold more blocks than the engine does.
+        Call this if the tree holds more blocks than the engine does, which shows that the assumption was wrong.
         """
         for name in self._survivors:
             self._num_copies.pop(name, None)
@@ -201,18 +201,18 @@ class BlockTree:
         self.settle()
 
     def discard_unsettled(self) -> None:
-        """Drop the pending evictions of blocks that :meth:`remove` could not find, instead of scanning the tree for them.
+        """Forget the reported evictions whose blocks have not been found yet, which saves scanning the whole tree for them.
 
-        Use this for an engine that evicts only the leaves of its prefix tree. :meth:`remove` finds leaves without a scan, so a
-        block that it did not find is assumed not to be in the tree at all.
+        Use this only for an engine that evicts nothing but leaves. Leaves are indexed, so an evicted block that was not found at
+        once is assumed not to be in the tree.
         """
         self._unsettled.clear()
 
     def _remove_whole_segments(self, packed: bytes) -> int:
-        """Remove the stored block sequences (segments) that were evicted whole, as SGLang evicts the nodes of its radix tree.
+        """Remove the tree nodes (segments) whose blocks were all evicted. This is a fast path for SGLang, which evicts nodes.
 
-        ``packed`` has the evicted blocks' engine hashes, and is matched from its end until no segment fits. Return the number of
-        leading hashes that the caller still has to remove.
+        ``packed`` lists the engine's hashes of the evicted blocks. Nodes are removed for as long as one matches the end of that
+        list. Return how many hashes remain at its start, which the caller must remove.
         """
         names = memoryview(packed).cast("Q")
         end = len(names)
@@ -278,12 +278,11 @@ class BlockTree:
         gone.difference_update(names)
 
     def _link(self, *segments: Segment) -> None:
-        """Add sequences of cached blocks (segments) to the tree's lookup tables.
+        """Add sequences of cached blocks (segments) to the tree's lookup tables, splitting any that routers would confuse.
 
-        Routers identify a segment by the first token hash that they get for it. With speculative decoding, two segments can start
-        with the same tokens and diverge later, because the engine caches a block separately for each token that follows it.
-        Routers could then see only one of the two. Both are therefore split after the shared hash, so that each remainder is
-        identified by a hash of its own.
+        Routers identify a segment by its first prefix hash. With speculative decoding, the engine can cache the same tokens
+        twice, so two segments can start with the same hash, and one would hide the other. Both are then split after that hash,
+        which gives each remainder a first hash of its own.
         """
         pending = list(segments)
         while pending:

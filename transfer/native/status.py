@@ -30,7 +30,9 @@ class EventKind(IntEnum):
     """The type of an :class:`EndpointEvent`."""
 
     ARRIVED = 1  # All bytes of a peer's WRITE batch have been stored.
-    QUIET = 2  # The last write in progress to a closed window has ended, so its memory can be reused.
+    # Write access to some byte ranges (a window) was revoked, and the last write in progress has now ended, so that memory can be
+    # reused.
+    QUIET = 2
     PEER_LOST = 3  # A peer that wrote to this window (a set of writable byte ranges) has disconnected. The window stays open.
     NOTE = 4  # The initiator of ``link`` sent the control message in ``data``.
     LINK_ENDED = 5  # ``link`` ended with ``status``; ``data`` holds the reason as text.

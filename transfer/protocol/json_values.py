@@ -26,7 +26,7 @@ def load(body: bytes) -> dict[str, Any]:
 
 
 def numbers(value: Any, count: int) -> Any:
-    """Validate a list of ``count`` unsigned integers: a 64-bit address followed by 32-bit values."""
+    """Validate a JSON list of ``count`` unsigned integers: a 64-bit memory address, then 32-bit values such as its rkey."""
     if not isinstance(value, list) or len(value) != count:
         raise ValueError(f"expected a list of {count} numbers")
     return (number(value[0], 1 << 64), *(number(each, 1 << 32) for each in value[1:]))

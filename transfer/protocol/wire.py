@@ -79,7 +79,8 @@ Their file descriptors and the three of the shared-memory ring must fit in one U
 _MAGIC = b"KVFY02"
 _HEADER = struct.Struct("<6sHI")
 HEAD_BYTES = _HEADER.size
-_SCOPE = struct.Struct("<QI")  # A control frame starts with the grant's ID and epoch.
+# The prefix of every control frame: the ID and generation number (epoch) of the write permission (grant) that it is about.
+_SCOPE = struct.Struct("<QI")
 _BLOCK = struct.Struct("<Q")
 _MAX_JSON_BYTES = 64 << 10
 _MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
@@ -281,8 +282,8 @@ _MAX_BODY = {
 def make_device_address(pool: NodeAddress, number: int) -> NodeAddress:
     """Return the address at which peers reach the ``number``-th GPU memory region that an engine shares with its sidecar.
 
-    It has the node ID of the rank's ``pool``, so that monitoring counts their traffic together. Its incarnation differs, so that
-    senders keep separate links to the GPU memory and to the pool's host memory.
+    The address keeps the node ID of ``pool``, the rank's host-memory pool, so that monitoring counts the traffic of both
+    together. Its incarnation ID gets a suffix, so that senders treat it as a separate peer with its own connection.
     """
     return NodeAddress(pool.node, Incarnation(f"{pool.incarnation}{_DEVICE}{number}"))
 

@@ -143,7 +143,7 @@ class Peers:
             return link
 
         try:
-            # Read the queue pair's parameters first, because another thread may close it as soon as it is served.
+            # Read the queue pair's parameters before passing it to the native endpoint, after which another thread may close it.
             info = rail.info()
             self._serve(peer, stream, serve)
         except BaseException:
@@ -237,7 +237,8 @@ class InboundHandshake:
         self, sock: socket.socket, ours: Identity, regions: Regions, peers: Peers, refused: Refused, verify: Verify = Verify.OFF
     ) -> None:
         self._sock = sock
-        # A TCP connection may turn out to set up an RDMA link. The peer's HELLO frame then changes this path.
+        # The transport is inferred from the socket type for now. RDMA handshakes also arrive over TCP, so the peer's HELLO frame
+        # may change it to RDMA.
         self._path = Path.SHM if sock.family == socket.AF_UNIX else Path.TCP
         self._identity = ours
         self._regions = regions
@@ -265,8 +266,8 @@ class InboundHandshake:
                 self._handshake()
         except OSError as error:
             log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
-            # Count the lost connection only if the native endpoint has not taken it over yet. Otherwise it is counted when the
-            # endpoint reports the disconnect.
+            # Add the lost connection to the refusal counters only once. If the native endpoint has already taken the socket over,
+            # its disconnect event does the counting.
             if not self._is_served:
                 self._count_refusal(Refusal.INCOMPLETE)
         except PeerUnavailableError as error:
@@ -278,7 +279,8 @@ class InboundHandshake:
             level = logging.DEBUG if self._is_probe else logging.WARNING
             log.log(level, "connection rejected %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)
-        except Exception as error:  # A handshake thread has no caller that could report the error.
+        # Log the error here, because the handshake runs on a background thread that has no caller to raise it to.
+        except Exception as error:
             log.exception("unexpected error during handshake %s", shown(where=self._where()))
             yield from self._refuse(
                 InternalError("data-plane handshake failed", where=self._where(), why=f"{type(error).__name__}: {error}")
@@ -305,7 +307,8 @@ class InboundHandshake:
             return False
         self._peer_name = None if self._path is Path.SHM else self._sock.getpeername()[0]
         if not isinstance(frame, StartTls):
-            # The refusal echoes the peer's own layout and fingerprint, which reveals nothing about the local model.
+            # A REFUSE frame carries a KV layout and a model fingerprint. This peer has not authenticated, so send its own values
+            # back instead of revealing the local model's.
             if isinstance(frame, Hello):
                 self._disclosed = replace(frame.identity, address=address)
             raise PermissionDeniedError("the data port requires mTLS", why="no certificate was presented", hint=MIXED_HINT)

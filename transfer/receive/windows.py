@@ -31,9 +31,8 @@ class WindowOpener:
     def __init__(self, layout: Layout, region: int) -> None:
         self._layout = layout
         self._region = region
-        # Precompute the numbers from which the native core derives a block's writable bytes from its ID: the block count, a
-        # block's bytes in one plane, and the plane count. A plane is a section of the pool that has one contiguous range of every
-        # block, such as one layer of a layer-major pool.
+        # The native core computes a block's byte ranges from its ID and three numbers: the pool's block count, the length of each
+        # contiguous range, and the number of ranges per block (for example, one per layer in a layer-major pool).
         run_bytes = layout.strides[Axis.BLOCK]
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
@@ -61,8 +60,8 @@ def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> 
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        # If the writable byte ranges repeat at a constant stride, pass one copy and the stride to the native core instead of
-        # listing them all. Ranges that occur only once, as in a block-major pool, qualify too.
+        # Fast path: if the writable byte ranges repeat at a constant stride, such as once per layer, give the native core one set
+        # and the stride instead of the full list. A single set (shifts == [0]) is the trivial case.
         if shifts == [0] or (
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):

@@ -48,7 +48,11 @@ class BlockSendLink(HandoffLink, Protocol):
 
 
 class BlockSend(Struct, eq=False):
-    """A single-frame transfer in flight. ``handoff`` is set if it has left the fast path and become a full :class:`Handoff`."""
+    """A KV transfer in flight on the fast path, which sends all blocks in a single write.
+
+    If the transfer needs more handling, for example after a failure, it is converted to a :class:`Handoff`, which is stored in
+    ``handoff``.
+    """
 
     link: BlockSendLink
     ticket: Ticket
@@ -118,10 +122,12 @@ class BlockPlanner:
 
 
 class BlockSender:
-    """Runs the single-frame transfers of one link, and converts them to full hand-offs when the fast path cannot finish them.
+    """Runs one link's fast path, which sends all blocks of a KV transfer in a single write.
+
+    A transfer that the fast path cannot finish, for example after a failure, is converted to a general :class:`Handoff`.
 
     Attributes:
-        in_flight: The transfers by batch ID. A link has either these or open hand-offs, never both.
+        in_flight: The fast-path transfers by batch ID. It is empty while the link has any open :class:`Handoff`.
     """
 
     def __init__(self, shared: OpenHandoffs, checksum_sender: ChecksumSender, source: NodeAddress, layout: Layout) -> None:
@@ -193,7 +199,8 @@ class BlockSender:
             return False
         checksums = send.checksums.finish_inline() if send.checksums else ()
         with shared.lock:
-            # The lock was released during hashing, so another thread may have converted the transfer to a full hand-off.
+            # While the lock was released for hashing, another thread may have converted this transfer to a Handoff, which clears
+            # `on_end`. The Handoff code must then finish it, as it must if too much remains to hash on this thread.
             if (on_end := send.on_end) is None or checksums is None:
                 return False
             self._checksum_sender.enqueue(send.ticket, checksums)
@@ -211,7 +218,10 @@ class BlockSender:
         return True
 
     def promote(self) -> None:
-        """Convert all single-frame transfers in flight to full :class:`Handoff` objects. The caller must hold the lock."""
+        """Convert the transfers on the single-write fast path to :class:`Handoff` objects, which handle aborts and failures.
+
+        The caller must hold the link's lock.
+        """
         for batch_id, send in self.in_flight.items():
             ticket = send.ticket
             session = Session(self._layout, ticket, self._source, send.link.path, send.link.detail, send.num_bytes)

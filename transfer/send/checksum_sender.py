@@ -13,7 +13,11 @@ from kvferry.transfer.send.open_handoffs import OpenHandoffs
 
 
 class ChecksumSender:
-    """Sends checksums over one link. :meth:`claim` decides under the link's lock, and :meth:`finish` hashes outside it."""
+    """Computes the checksums of one link's hand-offs and sends them to the receiver.
+
+    Call :meth:`claim` under the link's lock to learn whether a hand-off's checksums are due. If they are, release the lock and
+    call :meth:`finish`, which hashes the pages.
+    """
 
     def __init__(self, shared: OpenHandoffs) -> None:
         self._shared = shared
@@ -21,9 +25,9 @@ class ChecksumSender:
     def claim(self, handoff: Handoff) -> bool:
         """Return whether the caller should now send a hand-off's checksums. The caller must hold the link's lock.
 
-        The result is True only once per hand-off, after all of its pages are ready. If a background thread is hashing them, the
-        result stays False until the hand-off's last write completes. The thread that handles that completion then collects the
-        checksums, so the hashing thread never has to wake another one to send them.
+        The result is True only once per hand-off, after all of its pages are ready. If they are being hashed in the background,
+        that is postponed until the last write has completed. The thread that handles the completion then sends the checksums,
+        which saves a thread wake-up.
         """
         session = handoff.session
         running = handoff.running_checksums
@@ -46,8 +50,8 @@ class ChecksumSender:
         shared = self._shared
         grant = ticket.grant
         for first in range(0, len(checksums), MAX_CHECKSUMS):
-            # On a link with several connections, checksum messages can be reordered or repeated, so each may have to name its
-            # first block.
+            # On a link with several connections, checksum messages can be reordered or repeated. If the receiver supports it,
+            # each message therefore carries the index of the first block that it covers.
             is_placed = getattr(shared.carrier, "needs_placed_checksums", False)
             block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
             message = encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)

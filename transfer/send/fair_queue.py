@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True, eq=False)
 class _Queue(Generic[T]):
-    """FIFO of one namespace's senders.
+    """The FIFO queue of one tenant namespace's senders, with its position in the virtual time of weighted fair queueing.
 
     Attributes:
         frame_cost: Virtual time needed to send a frame of maximum size.

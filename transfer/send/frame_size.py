@@ -19,26 +19,25 @@ MAX_SCALE = 64
 _FRAME_SECONDS = 0.004
 # The rate is measured over at least this many bytes, because fewer would only measure round-trip latency.
 _SAMPLE_BYTES = 4 * FRAME_BYTES
-# At most this many full-size writes (frames) share a link at once, so sharing stretches the latency of a write by at most this
-# factor. The rate estimate uses the latency divided by this number as a lower bound on the sending time, so that a burst of
-# completions does not make a slow link look fast.
+# The most full-size writes (frames) that share a link at once. A write's latency divided by this number is thus a lower bound on
+# its sending time, which keeps a burst of completions from inflating the measured link rate.
 _MAX_FULL_FRAMES = 4
 # The size of a link's writes (frames) follows its measured rate, which is normally updated only after enough bytes have been
 # delivered. A write that takes this long forces an update, even if it was cancelled and delivered nothing, so that frames shrink
 # promptly on a stalled link.
 _STALL_SECONDS = 0.1
-# The size of the largest write (frame), in multiples of FRAME_BYTES. The receiver can checksum a frame only once all of it has
-# arrived, so larger transfers are split, and one frame is hashed while the next is sent. The value lets one frame carry the
-# largest batch of KV that a decode rank with default settings receives into host memory.
+# The size of the largest single write (frame), in multiples of FRAME_BYTES. It fits the most KV that a decode rank receives into
+# host memory at once by default. Larger transfers are split, so that the receiver can checksum one write while the next arrives.
 _MAX_OVERSIZE = 128
 # The maximum number of contiguous byte ranges in one frame. Computing more would noticeably delay the frame's first byte.
 _MAX_RUNS = 32768
 
 
 def choose_oversize(run_bytes: int) -> int:
-    """Return the frame size, in multiples of FRAME_BYTES, for a transfer that has its link to itself.
+    """Return the size limit of one write, in multiples of FRAME_BYTES, for a transfer that is alone on its link.
 
-    ``run_bytes`` is the length of each contiguous byte range of its pages. Shorter ranges give smaller frames.
+    ``run_bytes`` is the length of each contiguous byte range of the KV. A write has a bounded number of such ranges, so shorter
+    ones give a lower limit.
     """
     return min(_MAX_OVERSIZE, run_bytes * _MAX_RUNS // FRAME_BYTES)
 

@@ -64,8 +64,8 @@ class Handoff:
     failing = False
     is_whole = False
     has_claimed_checksums = False
-    # On an uncontended link, a hand-off may send one write above the usual size limit at a time. This is the batch ID of that
-    # write while it is in flight, and otherwise 0.
+    # The batch ID of this hand-off's oversized write in flight, or 0 if there is none. A hand-off may exceed the usual write
+    # size, one write at a time, if no other traffic competes for the link.
     oversized = 0
     running_checksums: RunningChecksums | None = None
 

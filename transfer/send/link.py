@@ -357,9 +357,8 @@ class Link:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            # A new hand-off must wake the polling thread if its deadline comes before the end of this sleep. To avoid that cost,
-            # end the sleep by the deadline of the most recently started hand-off, even if that one is over. A later hand-off with
-            # the same timeout then always has its deadline after the sleep.
+            # Wake up by the most recent hand-off's deadline, even if that hand-off has ended. A new hand-off with the same
+            # timeout then expires after this sleep, and need not wake the polling thread to shorten it.
             if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:

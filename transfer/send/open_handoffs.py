@@ -74,7 +74,10 @@ class OpenHandoffs:
         self.changed.notify_all()
 
     def resolve_ended(self, handoffs: Iterable[Handoff]) -> None:
-        """Remove any of ``handoffs`` that have ended and resolve their futures. The caller must not hold the lock."""
+        """Stop tracking those of ``handoffs`` that have succeeded or failed, and deliver their outcomes to their callers.
+
+        This runs callbacks, so the link's lock must not be held.
+        """
         ended = []
         with self.lock:
             for handoff in handoffs:

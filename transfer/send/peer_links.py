@@ -109,7 +109,7 @@ class PeerLinks:
         self._peers[peer].num_failures = 0
 
     def refused(self, peer: NodeAddress) -> None:
-        """Record a failed attempt that needs no backoff, such as a rejected handshake."""
+        """Record that connecting to ``peer`` failed in a way that allows an immediate retry, such as a rejected handshake."""
         self._transition(peer, LinkEvent.REFUSED)
 
     def unreached(self, peer: NodeAddress, error: KvferryError, now: float, chance: Chance) -> None:

@@ -33,9 +33,10 @@ class RateLimiter:
         self._free_at = self._throttled_until = self._foreground_until = self._next_background_at = -math.inf
 
     def reserve(self, nbytes: int, now: float, *, is_background: bool) -> tuple[bool, float]:
-        """Return True and the time at which ``nbytes`` may be sent, or False and the time at which to try again.
+        """Try to reserve bandwidth for ``nbytes``. Return (True, when they may be sent) or (False, when to try again).
 
-        Only background traffic gets False, if it has used up its fixed share of the rate while other traffic is being sent.
+        Only background traffic can be refused. That happens if it has used up its fixed share of the rate while other traffic is
+        being sent.
         """
         seconds = nbytes / self.bytes_per_second
         with self._lock:
@@ -61,9 +62,10 @@ class Pacer:
         self._start = -math.inf
 
     def schedule(self, nbytes: int, now: float, *, is_background: bool) -> float:
-        """Reserve ``nbytes`` under the rate limit, and return a time. If it is not after ``now``, the bytes may be sent.
+        """Reserve ``nbytes`` under the send-rate limit, and return the time until which the caller must wait.
 
-        Otherwise call again at that time. Repeated calls for the same bytes reserve them only once.
+        If that time is not after ``now``, the caller may send. Otherwise it must call again at that time, which does not reserve
+        the bytes twice.
         """
         if now >= self._start and nbytes > self._reserved_bytes:
             is_reserved, start = self.limiter.reserve(nbytes - self._reserved_bytes, now, is_background=is_background)

@@ -40,10 +40,10 @@ def frame_bytes(traffic: TrafficClass) -> int:
 
 
 class TrafficScheduler(Generic[T]):
-    """Traffic-class scheduler that queues senders and accounts for in-flight frames.
+    """Chooses which sender on a link sends the next write (frame), by traffic priority and by fairness among tenants.
 
-    ``weights`` sets the relative bandwidth of namespaces. Unlisted namespaces have weight 1. ``scale`` is the factor by which
-    frames are larger than :func:`frame_bytes`; the limit on bytes in flight always admits two of them.
+    ``weights`` sets the relative bandwidth of tenant namespaces, and defaults to 1. The attribute ``scale`` is the link's current
+    frame size as a multiple of the base size. The limit on bytes in flight always leaves room for two such frames.
     """
 
     def __init__(self, weights: Mapping[Namespace, float] = MappingProxyType({})) -> None:
@@ -90,7 +90,10 @@ class TrafficScheduler(Generic[T]):
         return not self._num_waiting and self._has_capacity(traffic)
 
     def count_frame(self, traffic: TrafficClass, nbytes: int) -> None:
-        """Count a frame as in flight. Call this instead of :meth:`sent` for a sender that did not queue."""
+        """Count a write of ``nbytes`` toward its traffic class's in-flight limit.
+
+        Call this directly only for a write that bypassed the queue, because :meth:`sent` counts the others.
+        """
         self._bytes[traffic] += nbytes
         self._frames[traffic] += 1
         self._num_sent += 1

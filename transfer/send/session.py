@@ -93,7 +93,7 @@ class Session:
     # Tracks which layers and tokens the engine has reported as ready. It is None until the first call to ready().
     _announced: Coverage | None = None
     _num_announced_cells = _arrived_cells = _bytes = _num_pages = 0
-    _num_queued = 0  # The amount of queued data, counted in frames of the default size.
+    _num_queued = 0  # How much KV waits to be sent, as a number of writes (frames). At MAX_WAITING_FRAMES, ready() refuses more.
     _next: tuple[PagesReady, int, int] | None = None
     _busy_since = 0.0
     _transfer_seconds = 0.0
@@ -358,7 +358,10 @@ class Session:
         hold_true(done or self._state is not SessionState.DONE, "DONE implies that all pages and checksums were sent")
 
     def _choose_frame(self) -> tuple[PagesReady, int, int]:
-        """Return the next frame to send, its size in bytes, and how many entries of the send queue it draws on."""
+        """Plan the next write (frame), by splitting the first queued range of KV or merging it with those that follow.
+
+        Return the write's layers and tokens, its size in bytes, and the number of queued ranges that it covers wholly or in part.
+        """
         frame = self._queued[0]
         count = 1
         nbytes = self._size(frame)
@@ -399,9 +402,9 @@ class Session:
         return span.layers * span.tokens * self._cell_bytes
 
     def _count_pages(self, frame: PagesReady) -> int:
-        """Return how many of the receiver's pages ``frame`` adds to the hand-off's report.
+        """Return how many of the receiver's KV pages the write ``frame`` fills, for the transfer statistics.
 
-        A page that is split across frames is counted only for the frame with its first uncached token.
+        A page that takes several writes is counted once, for the write that has its first uncached token.
         """
         size = self._ticket.layout.block_tokens
         cached = self._ticket.grant.cached_tokens

@@ -109,9 +109,10 @@ class Transmitter:
             self._scheduler.sent(handoff.traffic, handoff.namespace, nbytes)
 
     def reserve_unqueued(self, num_others: int) -> int:
-        """Return a batch ID for a frame that bypasses the scheduler, or 0 if the link is too busy to allow that.
+        """Return a batch ID for a write that bypasses the send queue, or 0 if the write must be queued.
 
-        ``num_others`` such frames are already in flight.
+        It must be queued if the link is busy, or has a rate limit or tenant weights to enforce. ``num_others`` is the number of
+        bypassing writes that are already in flight.
         """
         if self._handoffs or self._pacer or self.control_messages or num_others >= _MAX_OVERSIZED or self._has_weights:
             return 0
@@ -119,10 +120,10 @@ class Transmitter:
         return self._last_batch_id
 
     def submit_unqueued(self, batch: Batch, nbytes: int, now: float, *, is_first: bool) -> bool:
-        """Submit a frame without queueing it in the scheduler. Return False if the link has no capacity for it.
+        """Submit a write straight to the transport, bypassing the send queue. Return False if the link has no capacity for it.
 
-        After a success, the caller must either report its completion with :meth:`end_unqueued`, or assign it to a hand-off with
-        :meth:`adopt`.
+        The write counts toward the limits on bytes in flight. To release those bytes, call :meth:`end_unqueued` when it
+        completes, or pass it to a hand-off with :meth:`adopt`.
         """
         counted, credit = _measure_unqueued(nbytes)
         if not (is_first or self._scheduler.is_clear(_HANDOFF)):
@@ -154,7 +155,10 @@ class Transmitter:
         return handoff
 
     def end_oversized(self, handoff: Handoff) -> None:
-        """Let a hand-off send again after its extra large write has completed. It sends nothing else during such a write."""
+        """Resume sending a hand-off's pages after its oversized write has completed.
+
+        A hand-off sends nothing else while a write above the usual size limit is in flight.
+        """
         handoff.oversized = 0
         if handoff.session.has_frames:
             self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
@@ -238,7 +242,7 @@ class Transmitter:
         return choose_oversize(handoff.plans.run_bytes) if is_alike else 0
 
     def _throttle(self, pacer: Pacer, nbytes: int) -> bool:
-        """Return whether the rate cap delays the next frame, and if so, have the polling thread retry it."""
+        """Return whether the send-rate limit delays a write of ``nbytes``. If so, schedule a retry on the polling thread."""
         now = self._clock.now()
         is_background = all(each.traffic is TrafficClass.BACKGROUND for each in self._handoffs if each.session.has_frames)
         if (start := pacer.schedule(nbytes, now, is_background=is_background)) <= now:

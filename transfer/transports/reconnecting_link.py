@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 RESUME_SECONDS = 0.5
 """Time that a link survives with no connected stream. The peer uses the same grace period."""
 
-# After a stream fails, the control messages that are at most this old are sent again. That covers all that may be lost, because a
-# network failure is detected within 10 s (TCP_USER_TIMEOUT in sockets.py; RDMA devices are faster).
+# When one of a link's connections fails, the control messages up to this age are sent again, because they may have been lost.
+# Older ones have arrived, since TCP_USER_TIMEOUT (see sockets.py) detects a failure within 10 s, and RDMA detects it sooner.
 _RESEND_WINDOW_SECONDS = 12.0
 _MAX_RECENT_NOTES = 4096
 # Control messages are resent in small groups at this interval, because a large burst would trigger the peer's flood protection.
@@ -75,7 +75,8 @@ class ReconnectingLink(NativeLink):
         self._lock = threading.Lock()
         self._target_streams = 0
         self._redialing = False
-        self._lost_at: float | None = None  # A link without streams fails at this time unless one has reconnected.
+        # While all of the link's connections are down, this is the deadline for restoring one before the link fails.
+        self._lost_at: float | None = None
         self._next_dial: Future[None] | None = None
         self._stopped = threading.Event()
         self._error: KvferryError | None = None
@@ -170,7 +171,10 @@ class ReconnectingLink(NativeLink):
         super().end()
 
     def _start_reconnect(self) -> None:
-        """Start reconnecting. If an attempt is already backing off and the last stream has since failed, retry at once."""
+        """Start replacing the link's failed connections in the background.
+
+        If a retry is already scheduled but the link has no connection left, run it now instead of after its backoff.
+        """
         with self._lock:
             is_lost = not self.left()
             if is_lost and self._lost_at is None:
@@ -192,8 +196,8 @@ class ReconnectingLink(NativeLink):
         job.add_done_callback(self._check_dial)
 
     def _check_dial(self, job: Future[None]) -> None:
-        # An attempt raises only if retrying is pointless, as when the peer has rejected the stream or closed the link, so fail
-        # the link.
+        # The background reconnect job retries transient errors itself. An exception from it is permanent, as when the peer has
+        # rejected the connection or closed the link, so fail the whole link.
         if not job.cancelled() and (error := job.exception()):
             self._fail(error)
 
@@ -222,7 +226,10 @@ class ReconnectingLink(NativeLink):
             self._schedule_dial(num_failures, delay)
 
     def _accept_fewer_streams(self, error: BaseException) -> bool:
-        """Settle for the connected streams if ``error`` is due to exhausted device resources. Return whether it did so."""
+        """Stop adding connections to this link if ``error`` shows that a device is out of resources.
+
+        Return whether the link continues with the connections that it has, which requires at least one.
+        """
         num_streams = self.left()
         if not num_streams or not isinstance(error.__cause__, (MemoryUnavailableError, OverloadedError)):
             return False
@@ -233,7 +240,10 @@ class ReconnectingLink(NativeLink):
         return True
 
     def _defer_stream(self, error: PeerUnavailableError) -> bool:
-        """Return whether the link may start without the failed stream. An override that returns True must retry it later."""
+        """Return whether the link may start although one of its initial connections failed with ``error``.
+
+        By default it may not. A subclass that returns True must open the missing connection later.
+        """
         return False
 
     def _continue_redialing(self) -> bool:

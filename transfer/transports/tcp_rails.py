@@ -28,15 +28,15 @@ _MAX_STREAMS = 256
 
 
 class LinkSources:
-    """The source addresses of one link's streams, which connect one at a time. Thread-safe."""
+    """Assigns a local IP address to each TCP connection to one peer. They must connect one at a time. Thread-safe."""
 
     def __init__(self, sources: Sequence[str]) -> None:
         self._lock = threading.Lock()
         self._sources = sources
         self._streams: dict[str, str] = {}  # Maps each socket's name in /proc/self/fd to its source address.
         self._destinations: list[str] = []
-        # Whether a TCP connection is being opened from a source address that is still valid. Changing the link's source addresses
-        # resets this flag.
+        # Whether a TCP connection is being opened. move_to() clears this when it changes the link's source addresses, which tells
+        # add() that the new connection may use an outdated one.
         self._is_connecting = False
 
     def choose(self, stream: int) -> str:
@@ -49,7 +49,8 @@ class LinkSources:
             name = f"socket:[{os.fstat(sock.fileno()).st_ino}]"
             was_overtaken = not self._is_connecting
             self._is_connecting = False
-            # The streams were redistributed while this one connected, so its source address may no longer be wanted.
+            # If the link's source addresses changed while this socket was connecting, keep it only if its address still needs a
+            # connection. Otherwise shut it down, so that it reconnects from the right one.
             if was_overtaken and self._destinations:
                 if source not in self._destinations:
                     _shut_down(sock.fileno(), name)
@@ -60,7 +61,7 @@ class LinkSources:
                 self._forget_closed(_list_descriptors())
 
     def move_to(self, sources: Sequence[str], descriptors: dict[str, int]) -> None:
-        """Spread the streams evenly over ``sources``, moving as few as possible."""
+        """Spread the link's TCP connections evenly over the local addresses ``sources``, reconnecting as few as possible."""
         with self._lock:
             if sources == self._sources:
                 return
@@ -68,17 +69,16 @@ class LinkSources:
             if not self._streams.keys() <= descriptors.keys():
                 descriptors = _list_descriptors()
             self._forget_closed(descriptors)
-            # Count all TCP connections that need one of the new source addresses: the open ones, one that is being opened, and
-            # those that an earlier change of addresses has shut down and that have not reconnected yet.
+            # Count the TCP connections to spread over the new source addresses: those that are open, being opened, or still
+            # waiting to reconnect after an earlier change of addresses.
             num_streams = len(self._streams) + self._is_connecting + len(self._destinations)
             self._is_connecting = False
             vacant = Counter(sources[index % len(sources)] for index in range(num_streams))
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
-                    # This source address has more than its share of connections, so shut this one down to make it reconnect from
-                    # another. Remove it from _streams now, and not when its descriptor closes. Its replacement may connect before
-                    # that, and the link would seem to have one connection too many.
+                    # This source address has too many connections, so shut this one down, and it will reconnect from another.
+                    # Stop tracking it right away, or it would be counted along with its replacement until its descriptor closes.
                     del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
                         # The shutdown failed because the descriptor no longer refers to this socket. That happens when a new
@@ -93,7 +93,7 @@ class LinkSources:
 
 
 class TcpRails:
-    """The source addresses of all of a sidecar's links. Thread-safe."""
+    """Manages the local IP addresses from which all of a sidecar's outgoing TCP links connect. Thread-safe."""
 
     def __init__(self, sources: Sequence[str]) -> None:
         self.sources = tuple(sources) or ("",)

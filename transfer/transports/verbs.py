@@ -118,9 +118,8 @@ class RdmaTransport(NativeTransport):
                 hint = "Test it with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."
                 raise ConfigError("no route to the peer works", why=search.explain(), hint=hint)
             num_spare = 0 if only_port else len(ports) - 1
-            # Each new queue pair is verified with a test write, and if that times out, the link retries on another port. It
-            # retries only during the first half of the connect timeout. So if this host has other ports, shorten the test's
-            # timeout to let it fail before then.
+            # If this host has other ports to try, shorten the timeout of the test write that verifies a new queue pair. A dead
+            # port must be detected within the first half of the connect timeout, after which no other port is tried.
             probe_seconds = min(_PROBE_SECONDS, max(_PROBE_SECONDS, seconds) / 3) if num_spare else _PROBE_SECONDS
             link = _Dialer(self._identity, self._regions, self._clock, endpoint, target, search, only_port, probe_seconds).link
         # Allow at least one retry, because the peer may have other ports to try even if this host has only one.
@@ -131,7 +130,7 @@ class RdmaTransport(NativeTransport):
 
 @dataclass(eq=False)
 class _Dialer:
-    """Creates a link, and connects its rails one at a time. ``only_port`` confines them to one local port."""
+    """Creates an RDMA link to a peer, and connects its queue pairs one at a time, all on the local ``only_port`` if set."""
 
     identity: Identity
     regions: Regions

@@ -1,4 +1,4 @@
-"""Keeps the rails of an outgoing RDMA link on the best ports that work, while both hosts and the fabric change."""
+"""Keeps the queue pairs to one peer on the best working RDMA ports, as ports and routes fail and recover."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class _Rail:
     source: PortGid
     destination: PortGid | None
     mtu: int
-    used_at: float  # The time at which the rail connected, or was last seen to have delivered data.
+    used_at: float  # When this queue pair connected, or was last seen to have delivered data.
     is_draining: bool = False
     is_outdated: bool = False  # Whether this queue pair still works, but is to be replaced with one on a better route.
     # Whether this host ended the queue pair on purpose, because its local port changed or its route is dead.
@@ -212,7 +212,10 @@ class RdmaLink(ReconnectingLink):
             self._cut_dead_rails(now)
 
     def _check_unused_rails(self, search: RouteSearch) -> None:
-        """Request route tests for rails that have been idle while others carried data, since no transfer would reveal a fault."""
+        """Schedule a test write on the route of each queue pair that has been idle while the link's others carried data.
+
+        A fault on such a route would otherwise go unnoticed until a transfer uses it.
+        """
         self._count_traffic()
         latest = max((rail.used_at for rail in self._queues.values()), default=0.0)
         for rail in self._queues.values():
@@ -255,9 +258,8 @@ class RdmaLink(ReconnectingLink):
             mtus = self._search.list_reached_ports(rail.source)
             has_larger_mtu = min(rail.way.adapter.mtu, mtus.get(rail.route[2], 0)) > rail.mtu
             is_renamed = rail.source.port != str(rail.port)
-            # If a further port of the peer has become reachable, mark one queue pair as outdated, so that the link replaces it.
-            # The peer assigns a queue pair to one of its ports only when it accepts the connection, so without a replacement the
-            # new port would carry none of this link's traffic.
+            # If another of the peer's ports has become reachable, mark one queue pair for replacement. The peer chooses its port
+            # only when a queue pair connects, so the new port would otherwise stay unused.
             new_ports = sorted(mtus.keys() - known_ports)
             known_ports.update(new_ports[:1])
             rail.is_outdated |= has_larger_mtu or is_renamed or bool(new_ports)
@@ -290,7 +292,7 @@ class RdmaLink(ReconnectingLink):
         remote: list[Remote],
         peer: QueueAddress | None = None,
     ) -> None:
-        """Add a connected rail to the native link and take ownership of ``queue``."""
+        """Start using the connected queue pair ``queue`` for this link's transfers. The link takes ownership of it."""
         local = [region.mr.lkey if region else 0 for region in way.regions]
         port = way.adapter.port
         self.peer_port = peer.port if peer else ""
@@ -368,7 +370,8 @@ class RdmaLink(ReconnectingLink):
                 log.warning("RDMA rail failed %s", shown(port=rail.port, error=work_error(why, self._where)))
             if not (rail.is_draining or self._stopped.is_set() or why is WorkStatus.REM_ACCESS_ERR):
                 self._report_failure(rail, why)
-        # Rails that were closed on purpose count as broken too, because control messages in flight on them must be resent.
+        # The caller resends recent control messages if this count is not 0. Include the queue pairs that were closed on purpose,
+        # because they can lose such messages too.
         return len(gone)
 
     def _report_failure(self, rail: _Rail, why: WorkStatus) -> None:

@@ -253,9 +253,9 @@ class Adapters:
         return self._inventory.explain(self.ports)
 
     def subscribe(self, owner: _RailOwner) -> None:
-        """Have ``owner.review_rails()`` called after each port change and every few seconds, to close broken inbound queue pairs.
+        """Register the owner of inbound queue pairs, so that it is prompted to close those that have broken.
 
-        Only a weak reference to ``owner`` is kept.
+        ``owner.review_rails()`` is called after each port change and every few seconds. Only a weak reference to it is kept.
         """
         with self._lock:
             self._owners.add(owner)
@@ -263,8 +263,8 @@ class Adapters:
     def avoid(self, ports: Collection[str], peer: str = "") -> None:
         """Set the local ports to use only as a last resort toward the node ``peer``, or by default toward every peer.
 
-        Outgoing links move their rails without losing a write, and move back once a port is no longer listed. Incoming rails
-        stay where they are, but new ones prefer other ports.
+        Outgoing links move their queue pairs off these ports without losing a write, and move them back once a port is no longer
+        listed. Existing inbound queue pairs stay, but new ones prefer other ports.
         """
         self.steering.avoid(ports, peer)
 
@@ -290,9 +290,9 @@ class Adapters:
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
         """Choose the local port and GID for an incoming queue pair from ``node``, and return a context manager that yields them.
 
-        A peer's handshake normally says how many of its attempts have failed, so that a retry can get another local port. Peers
-        that run kvferry 0.1 do not send that count, so their port is chosen pseudo-randomly with the seed ``attempt``, which must
-        differ in each handshake.
+        A retry should get another local port, so the choice depends on the number of failed attempts in the peer's handshake.
+        kvferry 0.1 does not send that number. For such a peer, the string ``attempt`` seeds a random choice, and must differ in
+        each handshake.
         """
         ports = self.require_ports()
         gpu = self.steering.gpu
@@ -304,7 +304,10 @@ class Adapters:
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
 
     def use(self, address: PortGid) -> contextlib.AbstractContextManager[Way]:
-        """Return a context that keeps the local port and GID at ``address`` open for a connection."""
+        """Return a context manager that yields the local device and GID at ``address``, and keeps that device open meanwhile.
+
+        Raises ConfigError if the port or the GID is no longer available.
+        """
         for port in self.ports:
             if str(port) == address.port:
                 for gid in rank_gids(port):
@@ -343,7 +346,10 @@ class Adapters:
         self.request_scan = request_scan
 
     def update(self, discovered: Sequence[Port], *, logs_changes: bool = True) -> None:
-        """Apply a scan of the host to the open adapters. :meth:`maintain` then opens the new ports."""
+        """Update the state of the open RDMA ports from ``discovered``, the result of a new sysfs scan.
+
+        Ports that have newly appeared are opened later, by :meth:`maintain`.
+        """
         with self._changing:
             self._inventory.update(discovered)
             changed = [each for each in self._opened if self._refresh(each)]
@@ -384,7 +390,7 @@ class Adapters:
 
     def _check_removal(self, opened: _Opened) -> None:
         """After a device error, stop using the port at once if its device is gone, so that a retry takes another port."""
-        # Blocking on this lock could deadlock, because close() holds it while it waits for this caller.
+        # Skip the check if the lock is taken. close() holds it while waiting for this thread, so blocking could deadlock.
         if self.is_following and self._changing.acquire(blocking=False):
             try:
                 if opened in self._opened and self._refresh(opened):

@@ -17,7 +17,7 @@ MAX_TRIALS = 128
 
 
 class PortGid(NamedTuple):
-    """One end of a route: a port's name, and a GID as in :class:`QueueAddress`."""
+    """One end of an RDMA route: a port's name, such as ``mlx5_0/1``, and a GID as eight groups of four hex digits."""
 
     port: str
     gid: str
@@ -27,7 +27,7 @@ class PortGid(NamedTuple):
 
 
 class PortAddress(NamedTuple):
-    """A GID on which a pool accepts rails, with its port's link layer and MTU in bytes."""
+    """An RDMA port and GID at which a KV pool accepts queue pair connections, with the port's link layer and MTU in bytes."""
 
     port: str
     gid: str

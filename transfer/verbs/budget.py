@@ -6,10 +6,10 @@ __all__ = ["most_rails"]
 
 
 def most_rails(limit: int, others: int, links: int) -> int:
-    """Return the maximum number of rails for one link on a device, which is at least 1.
+    """Return how many queue pairs (rails) one peer connection (link) may have on an RDMA device. The result is at least 1.
 
-    Half of the queue pairs are reserved for other processes and for the first rails of future links. A link gets an equal share
-    of what remains of the other half, so that links created later can still have several rails.
+    Half of the device's limit is reserved for other processes and for each future link's first queue pair. The unused part of the
+    other half is divided by the number of links, so that early links cannot take it all.
 
     Args:
         limit: Maximum number of queue pairs on the device.

@@ -79,7 +79,7 @@ def allow_cleanup_after_removal() -> None:
 
 
 def count_rails() -> Counter[str]:
-    """Return the number of rails by port name, in both directions and over all pools of this process."""
+    """Return the number of queue pairs on each RDMA port, inbound and outbound, over all KV pools of this process."""
     counts: Counter[str] = Counter()
     for adapter in tuple(_open_adapters):
         counts[str(adapter.port)] += sum(bool(queue.link) for queue in tuple(adapter.queues))

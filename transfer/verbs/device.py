@@ -268,9 +268,9 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
         is_local = address in local or not is_known
         last_used = index
         has_local |= is_local
-        # If another network namespace shares the device, the GID table can have long gaps and must be read to its end. A GID
-        # whose address is not ours reveals such a namespace. Link-local GIDs do not count, because a port's default GID is
-        # link-local and may belong to no interface at all.
+        # A GID with a foreign IP address shows that another network namespace shares the device. The GID table can then have long
+        # gaps, and must be read to its end. Ignore link-local GIDs here, because a port's default GID is link-local and may match
+        # no interface even on an unshared device.
         is_shared |= not (is_local or address.is_link_local)
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:
@@ -321,7 +321,7 @@ def _read(file: Path | str) -> str:
         finally:
             os.close(fd)
     except OSError as error:
-        # Running out of descriptors is raised, because it would otherwise look as if a port had lost its GIDs.
+        # Re-raise if file descriptors have run out. Returning "" would make a healthy port appear to have lost its GIDs.
         if error.errno in (errno.EMFILE, errno.ENFILE):
             raise
         return ""

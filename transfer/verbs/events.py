@@ -48,7 +48,8 @@ class PortEvents:
         self._netlink: list[socket.socket] | None = None
         # The open devices, keyed by an ID that survives a rename but not a driver reload (Port.instance).
         self._contexts: dict[int, objects.Context] = {}
-        # The devices that libibverbs has listed at least once. One that it no longer lists is being removed.
+        # The RDMA devices that libibverbs has listed at least once. If one of them is still in sysfs but libibverbs no longer
+        # lists it, the kernel is removing it.
         self._seen: set[int] = set()
 
     def list_descriptors(self) -> list[int]:

@@ -1,4 +1,4 @@
-"""Balances a link's rails across ports and backs off from ports that fail. Pure (no I/O)."""
+"""Balances the queue pairs to one peer across the local RDMA ports, and backs off from ports that fail. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -101,7 +101,10 @@ class PortChoice:
         return min(ways, key=order) if failed else self.choose(ways, now)
 
     def count_failures(self, port: Port) -> tuple[int, int]:
-        """Return the consecutive failures to connect on ``port``, and all failures since a rail last connected."""
+        """Return two failure counts for this peer: the consecutive failed connects on ``port``, and the failures on all ports.
+
+        The second count restarts whenever any queue pair to the peer connects.
+        """
         return self._num_failures[port], self._num_link_failures
 
     def made(self, port: Port) -> None:
@@ -110,7 +113,7 @@ class PortChoice:
         self._next_move = None
         self._num_link_failures = 0
         del self._num_failures[port]
-        # End the port's backoff, but remember how many it has had, so that a flapping port backs off longer each time.
+        # End the port's backoff but keep its count of backoff periods, so that a flapping port waits longer after each failure.
         if port in self._backoffs:
             self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
 
@@ -120,7 +123,10 @@ class PortChoice:
         self._back_off(port, now)
 
     def shed(self) -> Port:
-        """Return the least preferred port in use, and decrement its queue pair count. The caller closes a queue pair on it."""
+        """Choose the port on which the caller should close a surplus queue pair: the least preferred one in use.
+
+        That port's queue pair count is decremented here.
+        """
         port = max(+self._rails, key=self._rank)
         self.remove(port)
         return port

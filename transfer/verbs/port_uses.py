@@ -74,12 +74,15 @@ class PortUses:
                 del self._failures[next(iter(self._failures))]
 
     def failures(self) -> dict[Route, int]:
-        """Return how many rails of each route have broken with a transport error."""
+        """Return how many queue pairs have failed with a transport error, for each peer, local port and remote port."""
         with self._lock:
             return dict(self._failures)
 
     def traffic(self) -> dict[Route, tuple[int, float]]:
-        """Return each route's total bytes, and the seconds for which requests were in flight, summed over its rails."""
+        """Return the bytes sent and the seconds with requests in flight, for each peer, local port and remote port.
+
+        Both are summed over the queue pairs that connect those two ports.
+        """
         self._collect()
         with self._lock:
             return dict(self._traffic)

@@ -21,10 +21,10 @@ from kvferry.transfer.verbs.libibverbs.abi import IbvMr, load_library
 __all__ = ["register_dma_buf", "register_memory"]
 
 _FIELDS = range(5, 8)
-"""The offsets, in pointer-sized words, at which a pyverbs MR object may hold its ``ibv_mr`` pointer.
+"""The candidate offsets of the ``ibv_mr`` pointer within a pyverbs MR object, in pointer-sized words.
 
-The right offset is found by dereferencing each in turn, until one leads to a struct with the MR's lkey and rkey. That is safe
-only if the fields tried before it are pointers too. kvferry's C++ code makes the same assumption.
+Each candidate is dereferenced in turn until one points to a struct with the MR's lkey and rkey. This assumes, as kvferry's C++
+code does, that the fields tried before the right one are pointers too.
 """
 _SCRATCH = ctypes.create_string_buffer(1)
 

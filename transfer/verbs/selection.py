@@ -1,4 +1,4 @@
-"""Selects the ports that a process opens, and ranks them for the two ends of a rail. Pure (no I/O)."""
+"""Selects the RDMA ports that a process opens, and ranks them for outgoing and incoming queue pairs. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def _measure_distance(port: Port, gpu: PciLocation) -> int:
 
 def shuffle_key(seed: str, port: Port) -> int:
     """Return a sort key that orders equal ports differently for each seed, but alike in every process."""
-    # A single CRC would not shuffle evenly, because it is linear and would favour some ports.
+    # Hash twice, because CRC32 is linear: with one pass, some ports would sort first for more seeds than others.
     return crc32(str(crc32(f"{seed} {port}".encode())).encode())
 
 
@@ -118,7 +118,9 @@ def choose_inbound(
     gpu: PciLocation | None = None,
     avoided: Collection[str] = (),
 ) -> tuple[Port, Gid]:
-    """Return the port and GID on which to accept a rail from ``peer``. Raises ConfigError if none can reach it.
+    """Choose the local RDMA port and GID for a queue pair that ``peer`` is connecting.
+
+    Raises ConfigError if no port can reach the peer.
 
     Args:
         loads: The number of queue pairs by port name.
@@ -152,18 +154,17 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The code below uses the peer's counts of failed attempts as an index into the local ports, best match first. But the
-            # peer's first attempt got the port nearest to our GPU instead of index 0. Do not count that failure, or the first
-            # retry would skip the best match.
+            # The peer's first attempt got the port nearest to our GPU, and failed. Retries go through the ranked ports, indexed
+            # by the failure count. Subtract that first failure, so that they start with the best-ranked port.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
-    # Ports with the same name on both hosts, such as mlx5_0/1, are assumed to share a rail of the fabric. If the best local port
-    # is named differently from the peer's, it may be unreachable, so the peer's retries cycle through all local ports.
+    # Equal port names on both hosts, such as mlx5_0/1, suggest the same rail of the fabric. If the best local port's name differs
+    # from the peer's, it may be unreachable, so give each of the peer's retries the next local port.
     if str(best[0]) != peer.port:
         return [best, *others][on_link % (1 + len(others))]
-    # Here the best local port has the same name as the peer's port, which suggests that both are on the same rail of the fabric.
-    # If the rails are isolated from each other, no other port can work, so every second retry of the peer gets this port again.
-    # The retries in between get the other ports in turn, in case this one is faulty.
+    # The best local port has the same name as the peer's, so both are probably on the same rail of the fabric. Alternate the
+    # peer's retries between this port, which is the only one that works if rails are isolated, and the other ports, in case this
+    # one is faulty.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best
 
 

@@ -1,4 +1,4 @@
-"""The target side of an RDMA rail."""
+"""The receiver's end of one RDMA queue pair connection (rail)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ _SEND_DEPTH = 512
 _MAX_SPARE_WINDOWS = 256
 _BYTES_PER_SPARE_WINDOW = 1 << 20
 _MIN_RAILS_PER_DEVICE = 512
-"""Each inbound queue pair limits its use of memory windows, so that a device has enough for this many queue pairs."""
+"""An RDMA device's memory windows must suffice for this many inbound queue pairs.
+
+The device's limit on memory windows is divided by this number to get each queue pair's budget.
+"""
 
 
 class ServedRail:
@@ -69,9 +72,8 @@ class ServedRail:
         try:
             return self._queue.let_write(self._registered, self.mailbox.ctypes.data, self.mailbox.nbytes)
         except (PeerError, CancelledByCallerError) as error:
-            # A timed-out or flushed work request normally blames the peer or the caller. Binding a memory window is purely local,
-            # so here it means that this device has failed. Report that as ConfigError, on which the connecting peer falls back to
-            # another transport, such as TCP.
+            # Binding a memory window is a local operation, so a timeout or flush means that this device has failed, not the peer.
+            # Raise ConfigError, which makes the connecting peer fall back to another transport, such as TCP.
             what = f"{self._way.adapter.port} cannot bind a memory window"
             raise ConfigError(what, why=f"{error.what}: {error.why}", hint=error.hint) from error
 
@@ -104,7 +106,11 @@ class ServedRail:
         return False, min(_MAX_SPARE_WINDOWS, nbytes // _BYTES_PER_SPARE_WINDOW, budget), min(settings.max_windows, budget)
 
     def info(self) -> RailInfo:
-        """Return the queue pair address, mailbox and read keys to send to the initiator."""
+        """Return what the connecting peer needs from the handshake.
+
+        That is this queue pair's address, the buffer in which the peer reports its completed writes (the mailbox), and the rkeys
+        of the regions that it may read.
+        """
         mailbox = (self.mailbox.ctypes.data, self._key, len(self.mailbox) // SLOT_BYTES)
         keys = tuple((region.address, region.mr.rkey) if region and region.readable else (0, 0) for region in self._way.regions)
         return RailInfo(replace(self._queue.address(self._way.gid), is_only_layer=self._way.is_only_layer), mailbox, keys)

@@ -46,7 +46,7 @@ class PortWatcher:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the thread and its adapters, which a forked child does not have."""
+        """Reset the watcher to having no thread and no subscribers. A forked child needs this, as it inherits no threads."""
         self._lock = threading.Lock()
         self._followers: list[Adapters] = []
         self._peers = KnownPeers()
@@ -70,8 +70,8 @@ class PortWatcher:
                 self._wake_fd = wake_fd
                 self._peers = KnownPeers()
             adapters.follow(settings, self._peers, self._request_scan)
-            # Pass the discovered RDMA ports to `adapters` now, so that it can report why a port is not in use even before the
-            # watcher's thread has made its first scan.
+            # Give `adapters` the host's RDMA ports now instead of waiting for the background scan, so that it can immediately
+            # explain why a port is unused.
             if ports is not None:
                 adapters.update(ports)
             self._followers.append(adapters)
@@ -85,7 +85,10 @@ class PortWatcher:
                 os.eventfd_write(self._wake_fd, 1)
 
     def _list_followers(self) -> tuple[list[Adapters], bool]:
-        """Return the pools' adapter sets that are still open, and whether any is new. If there are none, the thread must end."""
+        """Return the subscribed :class:`Adapters` that are still open, and whether one has subscribed since the last call.
+
+        If the list is empty, the watcher's thread must exit.
+        """
         with self._lock:
             self._followers = [each for each in self._followers if not each.is_closed]
             if not self._followers:
@@ -119,8 +122,8 @@ class PortWatcher:
         except (OSError, ValueError) as error:  # A device went away in the middle of the scan, so the scan is repeated.
             log.debug("cannot scan the RDMA ports: %s", error)
             scanner.repeat()
-        # Open new ports only now that every pool has stopped using the failed ones, because registering a large pool's memory
-        # takes seconds.
+        # Open new ports last. Registering a large pool's memory on them takes seconds, which must not delay telling the other
+        # pools about failed ports.
         for adapters in followers:
             adapters.maintain(time.monotonic())
 

@@ -36,11 +36,11 @@ class Registered:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """A route to a peer: the local adapter, the source GID, and the adapter's registrations.
+    """The local end of an RDMA connection: the open device, the source GID, and the memory registered on that device.
 
-    ``regions`` is indexed by region ID and holds None for a deregistered region. ``is_only_layer`` is whether all open ports have
-    the same link layer. ``mtu``, ``lid`` and ``pkey_index`` are those that the adapter had when the route was chosen, so that
-    later changes can be detected.
+    ``regions`` is indexed by region ID, and holds None for a deregistered region. ``is_only_layer`` is whether all open ports
+    have the same link layer (InfiniBand or Ethernet). ``mtu``, ``lid`` and ``pkey_index`` record the port's values when it was
+    chosen, so that later changes can be detected.
     """
 
     adapter: Adapter

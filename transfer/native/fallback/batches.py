@@ -1,4 +1,4 @@
-"""Splits a link's batches into slices, schedules the slices and records their completion. Performs no I/O."""
+"""Splits a link's batched reads and writes into parts of bounded size (slices), and schedules and tracks them. No I/O."""
 
 from __future__ import annotations
 
@@ -269,7 +269,7 @@ class Batches:
 
 
 def _split_extents(local: Words, remote: Words, lengths: Words) -> tuple[Words, Words, Words]:
-    """Split extents that are longer than one slice."""
+    """Split the byte ranges that exceed the maximum size of a slice, the unit in which a link schedules and sends data."""
     if not len(lengths) or int(lengths.max()) <= SLICE_BYTES:
         return local, remote, lengths
     piece = np.uint64(SLICE_BYTES)

@@ -71,7 +71,7 @@ class Member(Protocol):
         """Do one bounded step of work and return whether more remains."""
 
     def tick(self, now: float) -> float:
-        """Run expired timers and return the latest monotonic time for the next call."""
+        """Run this handler's expired timers, and return the monotonic time by which the I/O thread must call it again."""
 
     def defect(self, error: Exception) -> None:
         """Shut down after another handler method raised an unexpected exception."""

@@ -1,4 +1,4 @@
-"""The initiator side of a TCP link, which spreads slices over any number of streams."""
+"""The connecting side of a TCP link, which spreads its reads and writes over any number of TCP connections."""
 
 from __future__ import annotations
 

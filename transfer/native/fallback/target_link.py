@@ -84,7 +84,11 @@ class ServedLink:
         self.hub.tell(event(EventKind.NOTE, self.number, data=data))
 
     def tell_end(self, status: Status, why: str) -> None:
-        """Emit PEER_LOST for each open window that may be partly written, then LINK_ENDED. Call this only once."""
+        """Report that this inbound link has ended. Call this only once.
+
+        It emits a PEER_LOST event for each destination (write window) that the peer has written to and that is still open,
+        because its data may be incomplete. A LINK_ENDED event follows.
+        """
         self.ended = True
         for window, epoch in self._written_windows.items():
             if self.hub.windows.epoch(window) == epoch:

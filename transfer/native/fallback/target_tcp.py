@@ -33,7 +33,7 @@ __all__ = ["ServedTcp"]
 log = logging.getLogger(__name__)
 
 _RECONNECT_SECONDS = 0.5
-"""How long a link may take to reconnect after losing its last stream."""
+"""How long the receiver keeps a link whose last TCP connection has failed, so that the sender can reconnect."""
 
 _MAX_STEPS = 16
 _MAX_REPLIES = 256
@@ -107,9 +107,10 @@ class _Stream:
         self._replies.append(lambda: Outgoing([memoryview(encode_answer(Answer(command.op, command.slice, status)))]))
 
     def _receive_payload(self, command: Command, offsets: Words, lengths: Words, window: Window) -> Generator[Fill, None, Status]:
-        """Receive a slice into its window and return its status.
+        """Read the payload of a peer's WRITE command into the destination memory, and return the status to reply with.
 
-        The rest of the payload is discarded if the window closes or another stream delivers the slice first.
+        The rest of the payload is discarded if write access is revoked meanwhile, or if another TCP connection delivers the same
+        data first.
         """
         windows = self._link.hub.windows
         views = region_views(window.region, offsets, lengths)

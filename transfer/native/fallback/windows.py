@@ -22,7 +22,8 @@ class ByteSet:
         order = np.argsort(starts, kind="stable")
         starts = starts[order]
         reach = np.maximum.accumulate((offsets + lengths)[nonempty][order]) if len(starts) else starts
-        # An extent starts a new run if it begins beyond the end of all earlier extents.
+        # Merge overlapping and adjacent ranges. In sorted order, a new merged range starts only where a range begins past the end
+        # of all earlier ones.
         first = np.ones(len(starts), dtype=bool)
         first[1:] = starts[1:] > reach[:-1]
         last = np.ones(len(starts), dtype=bool)
@@ -58,7 +59,10 @@ class Windows:
         self._open: dict[int, Window] = {}
 
     def open(self, window: int, epoch: int, region: Region, offsets: Words, lengths: Words) -> None:
-        """Open a window. Raises ValueError if it is already open or extends beyond its region."""
+        """Allow peers to write a set of byte ranges (a window).
+
+        Raises ValueError if the window is already open or extends beyond its memory region.
+        """
         if window in self._open:
             raise ValueError(f"window {window} is already open")
         if len(offsets) != len(lengths) or not hold(region.size, offsets, lengths):
@@ -66,7 +70,7 @@ class Windows:
         self._open[window] = Window(epoch, region, ByteSet(offsets, lengths))
 
     def close(self, window: int) -> None:
-        """Close a window. Raises KeyError if it is not open."""
+        """Revoke peers' write access to a set of byte ranges (a window). Raises KeyError if it is not open."""
         del self._open[window]
 
     def epoch(self, window: int) -> int | None:

@@ -44,7 +44,11 @@ def _check(what: str, result: int) -> None:
 
 
 class _Device(NamedTuple):
-    """A listed device. libibverbs keeps the ``first_name`` under which this process saw it, even if udev renames it later."""
+    """An RDMA device from ``ibv_get_device_list``.
+
+    ``name`` is its current name. ``first_name`` is the one that libibverbs has cached, which differs if udev has renamed it
+    since.
+    """
 
     pointer: int
     name: str
@@ -67,7 +71,10 @@ def _describe_device(pointer: int) -> _Device:
 
 @contextlib.contextmanager
 def _hold_devices() -> Iterator[list[_Device]]:
-    """Yield the devices that libibverbs lists. Their pointers are valid inside the context, and while they are open."""
+    """Yield the RDMA devices from ``ibv_get_device_list``, and free that list on exit.
+
+    After that, a device's pointer stays valid only if the device was opened inside the context, and until it is closed.
+    """
     library = load_library()
     count = c_int()
     if not (devices := library.ibv_get_device_list(byref(count))):

@@ -25,8 +25,8 @@ class KnownPeer:
         num_changes: How often the reported addresses have changed. Local pools use it to notice that their copy is stale.
         without_surveys: The peer's pools that run an earlier kvferry release, which cannot test routes.
         max_trials: The most routes to test in one handshake. It shrinks while the peer is too slow to respond.
-        idle_state: A snapshot of the addresses and test results, taken when a local pool last found no route test due.
-        idle_until: Until this time, local pools do not look for due tests again, unless that snapshot is outdated.
+        idle_state: The state of the addresses and test results at the last check that found no route due for a test.
+        idle_until: That check is skipped until this time, unless the state differs from ``idle_state``.
     """
 
     lock: threading.RLock = field(default_factory=threading.RLock)

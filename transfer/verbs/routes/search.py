@@ -91,8 +91,8 @@ class RouteSearch:
         self._lock = self._peer.lock
         self._table = self._peer.table
         self._addresses: tuple[PortAddress, ...] | None = None
-        # The value of KnownPeer.num_changes when this pool last fetched the peer's RDMA addresses. If the two differ, the
-        # addresses are fetched again, so -1 forces a fetch.
+        # The version (KnownPeer.num_changes) of the peer's RDMA address list that this pool last fetched. The list is fetched
+        # again if the versions differ, so -1 forces a fetch.
         self._num_changes = -1
         self._peer_problem = ""
         self._routes: list[Route] = []
@@ -112,7 +112,10 @@ class RouteSearch:
         return self._get_addresses() is not None
 
     def list_sources(self, ports: Sequence[Port]) -> list[Source]:
-        """Return each port with its best GID: one that is known to reach the peer, or else the one that failed longest ago."""
+        """Return each local RDMA port with the source GID that is likeliest to reach the peer.
+
+        A GID that is known to reach it is preferred. Otherwise the outcomes of earlier connection attempts decide.
+        """
         sources = []
         now = self._clock.now()
         with self._lock:
@@ -139,7 +142,10 @@ class RouteSearch:
             return {each.port: each.mtu for each in self._get_addresses() or () if each.key in reached}
 
     def guide(self, queue: QueueAddress) -> QueueAddress:
-        """Add the known route results to a new rail's handshake address, so that the peer picks a port and GID that work."""
+        """Return the local queue pair's address for the handshake, with hints that help the peer choose a reachable port.
+
+        The hints are the peer's ports and GIDs to avoid, and the number of connection attempts that have failed.
+        """
         source = queue.key
         with self._lock:
             destinations = self._list_destinations() or []
@@ -158,9 +164,8 @@ class RouteSearch:
             # port.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
-        # Our handshake lists the peer's RDMA addresses that we have failed to reach, and the peer avoids them when it picks its
-        # end of the connection. If every port of the peer has such an address, leave those that have worked before off the list,
-        # so that the peer still has some to choose from.
+        # The handshake asks the peer to avoid its addresses in `failed`. If that list touches all of its ports, omit the
+        # addresses that have worked before, so that the peer still has some to choose from.
         if {each.port for each in failed} == {each.port for each in outcomes}:
             failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
@@ -178,7 +183,8 @@ class RouteSearch:
                 if self._target not in peer.without_surveys:
                     peer.without_surveys.append(self._target)
                 return
-            # A peer that lists its addresses supports route tests, so an earlier refusal of one had another cause.
+            # Only versions that support route tests send an address list, so undo any earlier conclusion that this peer lacks
+            # them.
             if self._target in peer.without_surveys:
                 peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()
@@ -195,14 +201,17 @@ class RouteSearch:
             self._table.record_rail(source, destination, self._clock.now())
 
     def record_failure(self, source: PortGid, destination: PortGid | None, why: str) -> None:
-        """Record that a rail broke or could not connect, and look for other routes."""
+        """Record that a queue pair to the peer broke or could not connect, and start looking for other RDMA routes."""
         with self._lock:
             self._table.record_rail_failure(source, destination if self.has_surveys else None, why, self._clock.now())
         self._adapters.request_scan()
         self.relist()
 
     def request_test(self, source: PortGid, destination: PortGid) -> None:
-        """Schedule a test of a rail's route, unless it has worked lately or the peer does not support route tests."""
+        """Schedule a test write from the local RDMA address ``source`` to the peer's ``destination``.
+
+        Do nothing if that route has worked recently, or if the peer's version does not support route tests.
+        """
         with self._lock:
             if self.has_surveys:
                 self._table.request_test((source, destination), self._clock.now())
@@ -234,7 +243,8 @@ class RouteSearch:
     def is_hopeless(self) -> bool:
         """Return whether the continuing route tests have so far shown that no RDMA route to the peer works."""
         with self._lock:
-            # A pool that has not connected to this peer yet relies on the route tests of the process's other pools.
+            # All KV pools of this process share their route test results. If this pool has not fetched the peer's addresses yet,
+            # use the other pools' results, provided that they are recent.
             if self._addresses is None:
                 is_current = self._get_addresses() is not None and self._clock.now() < self._peer.listed_at + _RELIST_SECONDS
                 is_current &= self._table.is_searching and not self._is_probe
@@ -269,9 +279,9 @@ class RouteSearch:
         return "; ".join(filter(None, causes))
 
     def advance(self) -> None:
-        """Start the route tests and address updates that are due, in the background.
+        """Start any due background work: testing RDMA routes to the peer, and refreshing its list of RDMA addresses.
 
-        Call this every few seconds while routes to the peer are wanted.
+        Call this every few seconds for as long as the peer is needed.
         """
         now = self._clock.now()
         with self._lock:
@@ -286,8 +296,8 @@ class RouteSearch:
         self._wanted_until = -math.inf
 
     def _rank_source(self, source: Source) -> tuple[bool, bool, float]:
-        # Prefer a local GID that has connected to this peer before. Connection attempts need not explore the others, because
-        # background test writes find those that work.
+        # Prefer a local GID that has connected to this peer before. If the peer supports background route tests, those find the
+        # other working GIDs, so real connection attempts need not try each in turn.
         attempts = self._table.get_attempts(PortGid(str(source.port), source.gid.raw))
         if self.has_surveys:
             return not source.is_proven, not attempts.has_worked, 0.0
@@ -350,7 +360,7 @@ class RouteSearch:
             self.stop()
             self._peer.max_trials = max(_MIN_TRIALS, self._peer.max_trials // 2)
             self._next_step_at = self._clock.now() + _STEP_SECONDS
-        except Exception:  # A background thread has no caller that could report the error.
+        except Exception:  # Log the error here, because this background thread has no caller to raise it to.
             log.exception("unexpected error while surveying RDMA routes %s", shown(peer=self._target))
         with self._lock:
             self._job = None

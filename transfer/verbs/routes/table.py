@@ -103,7 +103,7 @@ class RouteTable:
             self.requested.add(route)
 
     def start_search(self, now: float) -> None:
-        """Switch to testing the RDMA routes to this peer systematically, and mark even the working ones as due for a new test."""
+        """Start testing all RDMA routes to this peer, not only those that links ask about. Working ones are tested again too."""
         self.version += 1
         self.is_searching = True
         self._stale_before = now
@@ -134,7 +134,10 @@ class RouteTable:
         return failed_at if now - failed_at < _FORGET_SECONDS else -math.inf
 
     def is_redial_due(self, source: PortGid, now: float) -> bool:
-        """Return whether it is time to connect from ``source`` again, to a peer that does not support route tests."""
+        """Return whether the backoff after failed RDMA connections from the local port and GID ``source`` has expired.
+
+        This is used for peers without background route tests, where only a new connection can show that a route has recovered.
+        """
         attempts = self.get_attempts(source)
         limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
         return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
@@ -158,9 +161,8 @@ class RouteTable:
             elif source.port not in local_ports or destination.port not in remote_ports:
                 is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
             else:
-                # This route is not known to work, but both of its ports can already carry traffic over other routes. Test it
-                # rarely, because a success would bring no further port into use, and would only allow another pairing of the two
-                # hosts' ports.
+                # Test this route rarely. Its local and remote ports both already work over other routes, so a success would not
+                # bring another port into use.
                 is_due = source in sources and age >= _FORGET_SECONDS
             if is_due or (source, destination) in self.requested:
                 due.append((source, destination))
@@ -190,7 +192,7 @@ class RouteTable:
                     routes[destination] = outcome._replace(tested_at=now - _FORGET_SECONDS)
 
     def _prune(self, routes: Sequence[Route], now: float) -> None:
-        """Drop the old outcomes of addresses that no longer exist."""
+        """Forget the test results of RDMA routes that are no longer in ``routes``, once they are older than _FORGET_SECONDS."""
         current = set(routes)
         for source, outcomes in list(self._routes.items()):
             for destination, outcome in list(outcomes.items()):
