@@ -14,8 +14,8 @@ async def diagnose_step(
 ) -> KvferryError:
     """Check the instances of a failed attempt, and return the failure as an error whose type says whose fault it is."""
     error = await attempt.diagnose(part, error)
-    # If the router itself has stalled, an error that the stall could explain is blamed on the router. The exception is an error
-    # that is attributed to a vLLM or SGLang instance, because a failed health check has confirmed it.
+    # A stall of the router, such as CPU throttling, can make a healthy instance seem to fail. Blame the router for such an error,
+    # unless a failed health check has confirmed that the vLLM or SGLang instance is down.
     is_down = pair and pair.decode.standalone and find_scope(error) is Scope.INSTANCE
     if is_down or not (has_router_stalled and may_be_lag(error)):
         return error

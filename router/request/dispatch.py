@@ -50,7 +50,8 @@ _LOST_SECONDS = 2.0
 # placeholder. Those objects refer back to the Run, and the cycle would keep their large bodies in memory until the garbage
 # collector runs.
 _ENDED: Any = None
-# Events that only start the next step. They carry no output, so they skip admission and progress bookkeeping.
+# Events that only advance the request to its next step. They carry no output for the client, so they go straight to the state
+# machine without the bookkeeping that output needs.
 _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
 
@@ -67,11 +68,12 @@ class Run(Generic[T]):
         only: A prefill/decode pair to use instead of asking the scheduler. Its failures do not count against its instances.
 
     Attributes:
-        recall: Takes the stream back from the C++ relay, which forwards output without Python, and counts what the relay sent. It
-            is called before every decision about the request, so that the request's state is current.
+        recall: A callback that stops the C++ relay from forwarding this stream, and counts the output that the relay has sent. It
+            is called before every decision about the request, because Python does not see relayed output.
         client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
         current_move: The migration to another decode instance that is in progress, if any.
-        destination: The pair on which an audit's test request continues after a deliberate migration or failover.
+        destination: Set only for a test request that is migrated or interrupted on purpose. The request then continues on this
+            prefill/decode pair.
     """
 
     _attempt: Attempt  # The current attempt. It exists once its instances (`pair`) have been chosen.
@@ -133,19 +135,18 @@ class Run(Generic[T]):
 
     @property
     def origin(self) -> str | None:
-        """The name of the decode instance from which the request is migrating to a given target, or None otherwise.
+        """The name of the decode instance that a migrating request is leaving, and from which its KV is fetched.
 
-        The current attempt fetches the request's KV from that instance.
+        It is None unless the request is migrating to an explicitly named instance.
         """
         move = self.current_move
         return move.pair.decode.name if move and move.target else None
 
     @property
     def offer(self) -> Offer | None:
-        """The name and addresses of the hand-off from which a migrating request's new decode instance can fetch its KV.
+        """The hand-off name and addresses with which a migrating request's new decode instance fetches its KV from the old one.
 
-        It is None if the request is not migrating between decode instances, or if its engine needs no such hand-off to be
-        arranged in advance.
+        It is None if the request is not migrating, or if its engine does not need them.
         """
         return self.current_move.offer if self.current_move else None
 
@@ -256,7 +257,10 @@ class Run(Generic[T]):
         return True
 
     def note_bypassed(self, num_outputs: int, seconds_ago: float = 0.0) -> None:
-        """Count outputs that went straight to the client, the last of them ``seconds_ago``."""
+        """Update the request's progress for ``num_outputs`` stream events that reached the client without being queued here.
+
+        ``seconds_ago`` is the time since the last of them was sent.
+        """
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
 
@@ -278,9 +282,9 @@ class Run(Generic[T]):
         return True
 
     def rehearse(self, destination: Pair) -> None:
-        """Let an audit's test request, whose instances are otherwise fixed, move or fail over once to ``destination``.
+        """Prepare a test request for one deliberate migration or failover, after which it continues on ``destination``.
 
-        Its deliberate failures are left out of the metrics.
+        The request's failures are left out of the metrics, because the test causes them.
         """
         self.destination = destination
         self._failures.is_counted = False
@@ -307,9 +311,9 @@ class Run(Generic[T]):
             self._handle(steps.Stayed(error))
 
     def find_hold(self) -> Move | None:
-        """Return the request's ongoing migration if the calling task reads from the decode instance that it is leaving, or None.
+        """Return the migration in progress if the calling task reads from the request's old decode instance, otherwise None.
 
-        Such a task must neither record output nor send it to the client, because the new instance is to continue the response.
+        That task must neither record its output nor send it to the client, because the new instance will continue the response.
         """
         return self.current_move if self.current_move and self._steps.is_in_held_step() else None
 
@@ -441,9 +445,10 @@ class Run(Generic[T]):
     async def _run_step(
         self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None
     ) -> list[Ending]:
-        """Run one step of an attempt, and return the events that end it.
+        """Run one step of an attempt, such as prefill or decode, and return the resulting events for the state machine.
 
-        Those are the result of ``work``, if any, followed by ``done``, or else only the step's failure.
+        On success, the events are the result of ``work`` and then ``done``, each unless it is None. On an error, the only event
+        is ``Failed``.
         """
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
@@ -486,8 +491,8 @@ class Run(Generic[T]):
     async def _choose(self) -> Ending:
         pair = self._only
         if self.destination:
-            # An audit's test request may continue only on the instances in ``destination``, and its attempt there has failed.
-            # Fail now, instead of retrying there until the deadline.
+            # A request that tests migration or failover may continue only on the pair `destination`. If it has already failed
+            # there, end it now instead of retrying until the deadline.
             if self.pair is self.destination:
                 raise NoWorkersError(self._failures.describe_last())
             pair = self.destination

@@ -82,7 +82,7 @@ class State(Enum):
     ENDED = "ended"
 
 
-# Failures after which a retry, elsewhere or slightly later, may succeed.
+# The failure reasons for which a request is retried, because it may succeed on another instance or slightly later.
 _RETRIED = frozenset(
     {
         Reason.PEER_UNAVAILABLE,
@@ -120,13 +120,14 @@ class Rules:
 
     Attributes:
         needs_decode: False if prefill alone produces the response.
-        streams: Output reaches the client immediately, so a later attempt must continue it instead of starting over. Only a
-            corrupt KV transfer is still retried from the start, because the client then has just the first token.
+        streams: Whether output reaches the client as it is produced. After a failure, the next attempt must then continue that
+            output. The exception is a KV checksum mismatch, which is retried from the start because the client has only the first
+            token by then.
         deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
         max_attempts: The limit on the first try plus its retries. The count restarts after each failover.
         max_failovers: How often a stream may continue on other instances.
-        needs_grant: Whether the router must reserve KV blocks on the decode instance, in the state GRANTING. It is False if the
-            engine allocates them itself. Only attempts after a failover then enter that state, to prepare the continuation.
+        needs_grant: Whether the router must reserve KV blocks on the decode instance before prefill. It is False if the engine
+            allocates them itself. The state GRANTING is then used only to prepare the continuation of a stream.
     """
 
     needs_decode: bool
@@ -276,9 +277,9 @@ class Attempts:
         return self._fail(Failed(event.part, _ended_early(event.part)), now)
 
     def _close(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """End a request successfully whose response is complete, and which was only waiting for the report of its KV transfer.
+        """Handle an event while the response is complete and only the prefill instance's KV transfer report is outstanding.
 
-        Any event of the prefill step or of a timer ends that wait. Late decode events are ignored.
+        Any prefill event or timer ends the request successfully. Late decode events are ignored.
         """
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
@@ -410,7 +411,8 @@ class Attempts:
         if not (event.resumable and self.is_mid_stream) or now >= self._rules.deadline:
             return False
         if self.num_failovers >= self._rules.max_failovers or (event.crashed and self.num_failovers):
-            return False  # Limit the retries, so that a stream that crashes engines takes down at most two of them.
+            # Limit the failovers after engine crashes, so that a request that causes them takes down at most two engines.
+            return False
         return _is_transient(event.error) or event.error.reason in _RETRIED_ONCE
 
     def _is_corrupt_transfer(self, reason: Reason) -> bool:

@@ -24,7 +24,7 @@ class Move:
 
     Attributes:
         target: The decode instance to move to. It is None if the source seems hung, and the scheduler then chooses one.
-        offer: The source's promise to hand off the request's KV to the target, if the engine needs one.
+        offer: The hand-off name and addresses with which the target fetches the KV from the source, if the engine needs them.
         seconds: How long the target has to take over.
         ended: Resolves when the move succeeds or fails. Wait with ``asyncio.wait``, so that a cancelled waiter does not cancel it
             for the others.

@@ -54,7 +54,8 @@ def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str])
     """
     now = cluster.clock.now()
     flight = None
-    # Even if the target gets the KV from the move's source, it needs a prefill instance in case it later preempts the request.
+    # If the engine always disaggregates, try to pair the new decode instance with a prefill instance, even if the KV comes from
+    # the old decode instance. The KV has to be computed again if the request is preempted later.
     if demand.needs_handoff:
         decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
         avoided = Failures(excluded=(decodes | excluded) - {move.target})

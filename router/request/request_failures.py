@@ -85,10 +85,10 @@ class RequestFailures:
         return failures
 
     def take_drained_pair(self) -> Pair | None:
-        """Return the instances on which a stream was interrupted, as a last resort for resuming it, or None.
+        """Return the instances on which to resume an interrupted stream in place, as a last resort, or None.
 
-        They are returned only if just the connection failed, and only once per interruption. This bypasses the scheduler, which
-        would never choose a draining instance.
+        A stream may return to its own instance once per interruption, and only if its connection failed and not the instance.
+        That instance may be draining, in which case the scheduler would never choose it.
         """
         interruption = self._interruption
         if interruption is None or not interruption.may_return:
@@ -159,9 +159,10 @@ class RequestFailures:
         return f"{error.what}: {error.why}".removesuffix(": ") if error else ""
 
     def note_stay(self, error: KvferryError | None) -> None:
-        """Record that a move has failed and the request stays on its decode instance.
+        """Record that a migration has failed, so that the request stays on its current decode instance.
 
-        Of the move's failures, only the instances that refused the request are remembered, so that the next move avoids them.
+        If ``error`` says that the new instance refused the request, the next migration avoids that instance. Instances that
+        failed in other ways are no longer avoided.
         """
         self._note_refusal(error)
         self._failures = Failures()
@@ -211,13 +212,17 @@ class RequestFailures:
             # The instance that resumed the stream calls the request invalid, but the first one accepted it. So report the failure
             # that interrupted the stream, and do not blame the client.
             error = explain_failure(self._resumed_after, error.what)
-        # No other instance could try the request, so the client gets the engine's error.
+        # An engine failed the request, and the retry found no instance to run on. Report the engine's error, which tells the
+        # client more than "no workers".
         elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):
             error = self._last_error
         return locate_error(error, _PARTS.get(error.where.stage, Part.CHOICE), pair)
 
     def _describe_obstacle(self, error: KvferryError, origin: Instance) -> str:
-        """Return why a failover that has ended with ``error`` was not possible."""
+        """Return the text that tells the client why no instance could resume the stream that was interrupted on ``origin``.
+
+        ``error`` is the error with which the failover ended.
+        """
         if error.reason is not Reason.NO_WORKERS or not self._failures.excluded:
             return error.what
         if self._refusals:
@@ -243,8 +248,8 @@ class RequestFailures:
         This is always False for an instance that checks its compatibility itself when it gets the request.
         """
         record = self._cluster.registry.records.get(other.name)
-        # Rely on ``other`` to reject an incompatible stream only while it is ready. Otherwise it may be restarting with an
-        # earlier kvferry release, which lacks that check.
+        # An instance can announce that it rejects incompatible streams itself (can_prove). Trust that only while the instance is
+        # ready, because otherwise it may be restarting with an older kvferry version that lacks the check.
         is_ready = record is not None and record.is_ready
         if origin.can_prove and other.can_prove and is_ready:
             return False

@@ -43,9 +43,10 @@ class StepTasks:
         self._held: asyncio.Task[None] | None = None
 
     def is_in_step(self) -> bool:
-        """Return whether the calling task runs one of the request's current steps, and has not been cancelled or set aside.
+        """Return whether the calling asyncio task still runs one of this request's steps, such as prefill or decode.
 
-        Use this instead of keeping a reference to the task, which would form a reference cycle once the task is cancelled.
+        It no longer does once the step is cancelled or the request starts to migrate away. A step should call this instead of
+        storing its own task, which would form a reference cycle after a cancellation.
         """
         return asyncio.current_task() in self._tasks.values()
 
@@ -70,10 +71,10 @@ class StepTasks:
         return self._held is not None and self._held is asyncio.current_task()
 
     def hold(self) -> None:
-        """Set the running decode task aside without cancelling it, so that the request can start one on another instance.
+        """Stop treating the running decode task as the request's decode step, so that a migration can start a new one.
 
-        If that migration fails, :meth:`restore_held` makes the old task current again. The old task must wait instead of
-        finishing until then, because the final events of a task that is not current are dropped.
+        The old task is not cancelled, and :meth:`restore_held` reinstates it if the migration fails. It must not finish before
+        then, because its final events would be dropped.
         """
         self._held = self._tasks.pop(Part.DECODE)
 

@@ -69,9 +69,9 @@ class Granted(msgspec.Struct, frozen=True):
 
 
 class DecodeReady(msgspec.Struct, frozen=True):
-    """Event: the decode request can be sent.
+    """Event: the router can now send the request to the decode instance.
 
-    It ends the wait for prefill on engines whose decode instance generates the entire response, including the first token.
+    It takes the place of :class:`FirstToken` for engines whose decode instance also generates the first token.
     """
 
 
@@ -196,13 +196,13 @@ class Cancel(msgspec.Struct, frozen=True):
 
 
 class Revoke(msgspec.Struct, frozen=True):
-    """Release the KV blocks that are held for a hand-off which decode has not consumed."""
+    """Command to free the KV blocks that are reserved for this request's hand-off, because decode will not use them."""
 
     why: str
 
 
 class Blame(msgspec.Struct, frozen=True):
-    """Report a failure that may not be the request's own, so that other requests can avoid its cause."""
+    """Command to report a failure that an instance or pair may have caused, so that other requests can be routed around it."""
 
     part: Part
     error: KvferryError

@@ -69,7 +69,7 @@ class Timeline(msgspec.Struct):
         return span
 
     def note_tokenized(self, name: str, sent_at: float, reported: TokenizeTime) -> None:
-        """Record how long an engine took to tokenize the prompt, as it has reported for the call ``name``."""
+        """Record the tokenization time that an engine has reported for the prefill or decode call ``name``."""
         self._tokenizing.append(Span(name, sent_at, sent_at + reported.seconds))
         self.lacks_fastokens |= not reported.has_fastokens
 
@@ -83,7 +83,8 @@ class Timeline(msgspec.Struct):
     def note_choice(self, registry: Registry, flight: Flight) -> None:
         """Record a routing decision for the dashboard: the chosen instances, those with the best cache hits, and a few others.
 
-        Call this after the request has been added to the chosen instances' load, from which it is subtracted here.
+        Call this after the request has been added to the chosen instances' load. This method subtracts it again, to show the load
+        that the scheduler saw.
         """
         demand = flight.demand
         chosen = (flight.prefill, flight.decode)

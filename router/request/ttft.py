@@ -20,7 +20,7 @@ class TtftStage(StrEnum):
     PARSE = "parse"
     """The router receives and parses the body."""
     LOOKUP = "lookup"
-    """The router finds the instances that have the prefix."""
+    """The router looks up which instances have cached the prompt's prefix."""
     QUEUE = "queue"
     """The request waits in the router for admission or for an instance."""
     RETRY = "retry"
@@ -64,7 +64,8 @@ def _list_boundaries(
     timeline: Timeline, spans: list[Span], first_token_at: float, pair: Pair, report: HandoffReport | None
 ) -> list[_Boundary]:
     boundaries: list[_Boundary] = []
-    calls: dict[str, Span] = {}  # The engine calls of the latest attempt, by span name.
+    # The timeline spans of the latest attempt's calls to engines, by name, such as "prefill" or "decode".
+    calls: dict[str, Span] = {}
     waiting = TtftStage.QUEUE
     for span in spans:
         if span.name == "lookup":
@@ -97,9 +98,9 @@ def _list_boundaries(
         prefilled = min(prefill.end, first_token_at) - tail
     else:
         prefilled = min(prefill.end, first_token_at - tail)
-    # Estimate when the KV transfer ended, because the sidecar reports only durations. It ended ``tail`` seconds after the
-    # prefill. But it also took ``busy`` seconds, and could not start before the decode instance had tokenized the prompt, so use
-    # the later of the two results.
+    # The sidecar reports only durations, so estimate the end of the KV transfer as the later of two times. One is the end of the
+    # prefill plus `tail`, the time by which the transfer outlasted it. The other is the earliest possible start, when the decode
+    # instance had tokenized the prompt, plus `busy`, the time spent transferring.
     transferred = max(prefilled + tail, decode_ready + busy)
     return [
         *boundaries,
