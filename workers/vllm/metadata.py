@@ -131,9 +131,9 @@ class Writer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """Cached blocks with which a prefill starts.
+    """KV blocks that a prefill request already has when it starts, such as those of a prefix cache hit.
 
-    They are copied from the device only if the decode instance requests them, because it may have them cached too.
+    They are copied to host memory only if the decode instance requests them, because it may have them cached too.
     """
 
     chunk: Chunk

@@ -119,14 +119,15 @@ class SchedulerSide:
         self._has_events = has_events
         is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
-        self._sidecars: dict[int, SidecarStatus] = {}  # This has each rank's latest report about its sidecar.
+        self._sidecars: dict[int, SidecarStatus] = {}  # The latest status of each rank's sidecar, such as its address, by rank.
         self._num_unidentified = 0
         # The blocks of the latest request that computed the end of its prompt while the prefix was still arriving. They are
         # evicted from the prefix cache if that transfer fails.
         self._unverified: tuple[BlockId, ...] = ()
 
         self._unfinished: dict[RequestId, Record] = {}
-        self._kept: dict[RequestId, Record] = {}  # vLLM keeps the blocks of these finished requests for a hand-off.
+        # The finished prefill requests whose blocks vLLM keeps allocated until their KV hand-off has ended.
+        self._kept: dict[RequestId, Record] = {}
         self._requests = RequestView(self._unfinished)
         # The unfinished prefill requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
@@ -134,7 +135,8 @@ class SchedulerSide:
         # requests meanwhile, because one that overtook them could block the queue forever, waiting for the blocks that vLLM
         # reserves for the recomputation.
         self._recomputing: set[Record] = set()
-        # These requests are loading or have loaded KV. Each maps to the number of new blocks that its first step needs.
+        # The waiting requests that are loading or have loaded external KV, each with the number of further blocks that must stay
+        # free so that it can start running.
         self._parked: dict[Record, int] = {}
         # For models with both attention and recurrent layers: the waiting requests that no hand-off will supply with a recurrent
         # state. While there are any, vLLM must not count cached attention blocks as a prefix cache hit unless it also has the
@@ -142,7 +144,8 @@ class SchedulerSide:
         self._needing_states: set[Record] = set()
         self._renewals = Renewals(lease_seconds)
 
-        # These lists collect the transfers of the next step's plan.
+        # The work to send to the ranks with the next step: KV to load, local prefills that no decode instance will fetch, and
+        # remote prefills whose KV this engine does not need.
         self._loads: list[Load] = []
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
@@ -282,9 +285,9 @@ class SchedulerSide:
             # stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # For some models, such as recurrent ones, the prefill instance stops num_held_back tokens before the end of its input,
-        # and the decode instance computes those. num_cut is how many of them are prompt tokens. For a request resumed from
-        # another instance, that input is the prompt plus the earlier output, so the output tokens are the first to be left out.
+        # Count the prompt tokens that the prefill instance leaves to this decode instance. For some models, such as recurrent
+        # ones, it does not compute the last num_held_back tokens of its input. The input of a resumed request ends with its
+        # earlier output tokens, which are subtracted because they are not part of the prompt.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
@@ -297,18 +300,17 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # For a hybrid model, vLLM was allowed to count cached attention KV as a hit without its recurrent state, because the
-        # hand-off supplies the state. But its hit can exceed `computed` by part of a block, and if that covers all remaining
-        # tokens, it skips the hand-off. So turn may_skip_states off and postpone the request, which makes vLLM repeat its lookup
-        # and accept only a hit with a state.
+        # For a hybrid model, vLLM may have accepted a prefix cache hit without its recurrent state, expecting the hand-off to
+        # bring it. But so few tokens remain that a hit on a partial block could cover them. vLLM would then skip the hand-off and
+        # run without the state. Postpone the request, and make vLLM's next lookup accept only a hit that includes the state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
         # A step may wait for arriving KV only if this is the engine's only request. The wait would block all others, and could
         # deadlock two engines that prefill for each other.
         is_alone = len(self._unfinished) == 1 and self._may_share
-        # The prefix can arrive during the step only if it ends on a block boundary. Transfers write whole blocks, and would
-        # otherwise overwrite KV that the step computes.
+        # A step can compute the end of a prompt while the prefix's KV is still arriving, but only if the prefix ends on a block
+        # boundary. Transfers write whole blocks, and would otherwise overwrite KV that the step computes.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
         record.num_cached = computed
         record.loads_in_step = in_step
@@ -324,15 +326,16 @@ class SchedulerSide:
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens
             self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
-            # Reserve one more block per KV cache group, because the first token that comes with the hand-off can start a new
-            # block.
+            # The hand-off can include the first output token, whose KV may not fit into the prompt's last block. Reserve one more
+            # block in each KV cache group for it.
             if self._groups.transfers_last_token:
                 self._parked[record] += len(self._groups.members)
         # The prefill instance's KV is requested only once. After a preemption, the prompt is recomputed locally.
         source = record.source
         record.source = None
         if source is None:
-            # Repeat the store lookup if a later connector of a MultiConnector has shortened the prompt since.
+            # Another connector in a MultiConnector may have shortened the prompt after kvferry looked it up in the KV store. If
+            # so, look it up again.
             self.store.follow_prompt(request)
             if not record.is_counted:
                 stored = self.store.split_by_tier(record.id, tokens) if tokens else ()
@@ -350,8 +353,8 @@ class SchedulerSide:
             return
         start = record.num_cached
         in_step = record.loads_in_step
-        # vLLM may ask for fewer tokens than the connector offered, which needs no special handling. The prompt digest below then
-        # covers fewer tokens than the prefill instance's, so that instance refuses the hand-off, and vLLM recomputes the prompt.
+        # If vLLM loads fewer tokens than the connector reported as available, the hand-off fails safely. The two instances then
+        # hash different numbers of prompt tokens, so the prefill instance refuses the transfer and vLLM recomputes the prompt.
         end = start + tokens
         length = request.num_prompt_tokens + source.num_outputs
         transferred = length if end == self._groups.tokens(length) else end
@@ -477,7 +480,8 @@ class SchedulerSide:
         source = Source(self._engine, (), prefill.name, tokens=tokens, may_share=self._may_share, num_outputs=prefill.num_outputs)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
         lists_blocks = is_kept and not (request.kv_transfer_params or {}).get(DISCARDS_OUTPUT)
-        # Give every sample the transfer parameters, because the response carries those of whichever sample finishes last.
+        # With ``n`` above 1, return kv_transfer_params for every sample, because the HTTP response carries those of whichever
+        # sample finishes last.
         self._responses.append(response := _Response(record.id, {}, source, blocks[0] if lists_blocks else []))
         self._fill_params(response)
         return is_kept, response.params
@@ -501,9 +505,8 @@ class SchedulerSide:
     def _awaits_first_sample(self, record: Record) -> bool:
         """Return whether a sample must wait until its request's first sample has put the prompt into vLLM's prefix cache."""
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
-        # With ``n`` above 1, the first sample's first output token normally shows that the shared prompt is in the prefix cache.
-        # But a token from the prefill instance can be output before that, so also wait while vLLM still lists the first sample as
-        # loading KV.
+        # The shared prompt is in the prefix cache once the first sample has finished loading KV and has output a token. The token
+        # alone does not prove it, because one that the prefill instance sampled can be output earlier.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
@@ -652,7 +655,8 @@ class SchedulerSide:
         """
         self.weights.request_check()
         self.store.release_blocks()
-        # The store's blocks must be announced again, because subscribers drop them too on vLLM's AllBlocksCleared event.
+        # A reset publishes AllBlocksCleared, on which KV event subscribers also forget the blocks that are still in the KV store.
+        # Mark those blocks as unpublished, so that each gets a new event when a request finds it.
         if is_cleared := reset():
             self.store.forget_events()
         return is_cleared

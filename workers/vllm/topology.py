@@ -39,8 +39,8 @@ class Sharding:
     def locate(self, rank: int) -> Place:
         """Return a rank's pipeline stage, tensor-parallel (TP) rank and decode-context-parallel (DCP) rank.
 
-        In vLLM's rank numbers, the TP rank varies faster than the prefill-context-parallel rank. Within a DCP group it is the
-        reverse.
+        With prefill context parallelism (PCP), vLLM numbers a stage's ranks as ``pcp_rank * tp_size + tp_rank``, but assigns DCP
+        ranks in the order of ``tp_rank * pcp_size + pcp_rank``.
         """
         stage, within = divmod(rank, self.pcp_size * self.tp_size)
         pcp_rank, tp_rank = divmod(within, self.tp_size)
@@ -79,7 +79,10 @@ class Shards:
         return whole
 
     def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
-        """Return the block IDs by which hand-offs address this rank's KV head shard number ``part`` of vLLM's ``blocks``."""
+        """Translate vLLM's block IDs into those that a hand-off uses for shard ``part`` of this rank's KV heads.
+
+        Without the ``max_tp_size`` setting, a rank has one shard, and the IDs are unchanged.
+        """
         return tuple(blocks)
 
     def names(self, request: RequestId) -> tuple[RequestId, ...]:

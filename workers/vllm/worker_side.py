@@ -201,7 +201,9 @@ class WorkerSide:
         self._reported: object = None
         if settings.store_dir is not None:
             self._open_store(settings.store_dir, is_shared=False)
-        self._may_wait = False  # This is set while the current step is empty and has not yet waited for transfers.
+        # Whether the rank may still block briefly for KV transfers in this step. It does so once per step that computes no
+        # tokens, so that the engine does not spin.
+        self._may_wait = False
         self._is_lockstep = topology.is_lockstep
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
@@ -347,9 +349,8 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # The sidecar must allocate the blocks of a store pool itself. By convention, it does so only for workers that register
-        # with a service address (``WorkerInfo.target``), and otherwise leaves allocation to the engine. So register with an
-        # address, and use the socket directory as a placeholder if the rank has none.
+        # The sidecar allocates a pool's blocks only for workers that register with an address (``WorkerInfo.target``). The KV
+        # store needs that allocation, so a rank without an address registers the socket directory as a placeholder.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop

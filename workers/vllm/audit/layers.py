@@ -32,7 +32,10 @@ from kvferry.workers.vllm.topology import Sharding, Topology
 
 
 class SpanPages:
-    """The pages of a range of tokens in several ``layers``, which share one tensor of block IDs on the device."""
+    """Gives an audit access to the KV pages of one token range in several ``layers``.
+
+    The layers use the same block IDs, so those are uploaded to the device only once.
+    """
 
     def __init__(self, span: Span, layers: Sequence[Layer]) -> None:
         self.span = span
@@ -41,7 +44,7 @@ class SpanPages:
         self._samples: dict[range, torch.Tensor] = {}
 
     def copy(self) -> None:
-        """Copy the pages on the current stream, before later kernels overwrite them."""
+        """Snapshot the audited KV pages on the current device stream, before later kernels overwrite them."""
         for layer in self.layers:
             self._copies[layer] = layer.cache.index_select(0, self._ids)
 

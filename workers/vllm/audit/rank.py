@@ -56,7 +56,8 @@ class RankSketcher:
         self._topology = topology
         self._weights = weights
         self._layers: list[list[Layer]] = []
-        self._is_due = False  # Audits read a little KV in each engine step. This is true until the current step has done so.
+        # Whether the current engine step still has to do its share of the audit work, which is spread over many steps.
+        self._is_due = False
         if is_rearranged(read_cache_groups(config)):
             report_off(OptionalFeature.AUDITS, "HiSparse rearranges the KV cache", is_expected=True)
         elif read_key():
@@ -76,7 +77,9 @@ class RankSketcher:
             else:
                 self.tasks.pop(task.number, None)
         self._is_due = True
-        if is_idle:  # Do an empty step's audit work now, because not every model runner calls wait_for_save in such a step.
+        # Audit work normally runs in vLLM's wait_for_save hook. Some model runners skip that hook in a step that computes no
+        # tokens, so do the work now.
+        if is_idle:
             self.sketch()
 
     def sketch(self) -> None:
@@ -90,8 +93,8 @@ class RankSketcher:
         starting = [each for each in self.tasks.values() if not each.has_started]
         for running in starting:
             self._start(running)
-        # Continue hashing KV only in steps in which no audit task starts. That limits a step's delay, because starting a task
-        # already takes time to snapshot the KV pages that the request will overwrite.
+        # To limit how much audits delay a step, a step either starts new audit tasks or hashes KV for running ones, but not both.
+        # Starting a task takes time, because it snapshots the KV pages that the request will overwrite.
         if not starting:
             advance(each.job for each in self.tasks.values())
 

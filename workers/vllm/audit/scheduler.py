@@ -129,7 +129,8 @@ class AuditScheduler:
         self._sibling_hands_off = sibling_hands_off
         self._replay_tokens = replay_tokens
         self._tasks = Tasks(pool, num_ranks)
-        self._running: dict[str, _Audit] = {}  # The audits of unfinished requests are keyed by request ID.
+        # The KV audit of each unfinished request that a router has marked for one, by request ID.
+        self._running: dict[str, _Audit] = {}
         # A router fetches an audit's results by sending a further request. This maps the ID of each such request to the router's
         # instruction.
         self._collecting: dict[str, Order] = {}
@@ -334,7 +335,8 @@ class AuditScheduler:
         fields = audit.reply.encode(order, header, records, has_more)
         if "has_more" not in fields:
             self._kept.take(order.id)
-            # The router has fetched the last results, so cancel the audit. Its request may still run and would start more tasks.
+            # The router has fetched the audit's last results. Cancel the audit, because if its request is still running, the
+            # ranks would go on hashing KV whose results the router will never fetch.
             self._tasks.cancel(results, NOT_KEPT)
         return fields
 

@@ -11,9 +11,8 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-# An audit must hash sliding windows and recurrent states wherever the KV store may save them. The store uses a prompt's last two
-# block boundaries or, with a draft model, the second and third from last. The audit therefore covers the last boundary and this
-# many before it.
+# An audit hashes sliding windows and recurrent states at a prompt's last block boundary, and at this many boundaries before it.
+# That covers those at which the KV store saves them: the last two or, with a draft model, the second and third from last.
 _NUM_TAIL_UNITS = 2
 
 

@@ -70,8 +70,7 @@ class Tasks:
         if not spans or results.obstacle:
             return
         blocks: list[KVCacheBlock] = []
-        # Token ranges that lie in the same KV blocks share one tuple of block IDs, so that the audit task's message to the ranks
-        # pickles that tuple only once.
+        # Make equal tuples of block IDs one object, so that pickle serializes them only once in the message to the ranks.
         held: dict[tuple[int, ...], tuple[int, ...]] = {}
         shared = [span if span.is_volatile else replace(span, blocks=held.setdefault(span.blocks, span.blocks)) for span in spans]
         for ids in () if is_urgent else held:
@@ -119,5 +118,6 @@ class Tasks:
     def _end(self, number: int) -> None:
         task = self._pending.pop(number)
         task.results.pending.remove(number)
-        # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+        # Free the last blocks first. vLLM evicts blocks in the order in which they were freed, and should keep a prompt's start
+        # longest.
         self._pool.free_blocks(reversed(task.blocks))

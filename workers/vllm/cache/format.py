@@ -80,7 +80,7 @@ def _matches(view: View, layer: int, layout: Layout) -> bool:
     item = layout.dtype.itemsize
     content = view.shape[3] * item
     expected = (strides[Axis.BLOCK], strides[Axis.HEAD], content, item)
-    # Axes of size 1 are not compared, because their strides are arbitrary.
+    # Compare the tensor's strides with the layout's, except on axes of size 1, whose strides are arbitrary.
     same = all(size == 1 or here == there for size, here, there in zip(view.shape, view.strides, expected, strict=True))
     return same and view.offset == layer * strides[Axis.LAYER]
 
@@ -117,7 +117,7 @@ class LayerCache:
 
     @property
     def num_kernel_blocks(self) -> int:
-        """The number of attention-kernel blocks, which are the rows of ``view``, in one scheduler block."""
+        """The number of blocks into which vLLM splits each of its scheduler's blocks for the attention kernel."""
         return self.block_stride // self.view.strides[0]
 
     @property

@@ -85,7 +85,7 @@ class Groups:
 
     @property
     def has_all_tokens(self) -> bool:
-        """Whether there is a single group, which keeps the KV of every token."""
+        """Whether the model has only one KV cache group, and that group keeps the KV of every token, as full attention does."""
         return self.windows == (None,)
 
     @property

@@ -365,7 +365,9 @@ def _read_scales(module: Any) -> tuple[float, ...]:
 
 @dataclass(frozen=True, slots=True)
 class LayerShards:
-    """How tensor parallelism shards one kernel block of a layer. Each of the ``parts`` is a byte range with equal shards.
+    """Describes how tensor parallelism divides a layer's KV among ranks.
+
+    ``parts`` lists the byte ranges within one attention-kernel block. Each range is split into shards of equal size.
 
     Attributes:
         encoding: What the bytes mean, in terms that are the same for all parallel sizes.
@@ -453,8 +455,8 @@ def _count_heads(engine: VllmConfig, spec: Any, module: Any) -> int:
     fingerprints and refuse each other's KV. If both infer too few heads, they mistake several prefill ranks for replicas. A
     decode rank still reads the right one, because it picks the replica at its own relative position in the tensor-parallel group.
     """
-    # Prefer the layer's own limit on TP shards to the model's number of KV heads, which does not apply to some layers, such as a
-    # sparse-attention indexer.
+    # If vLLM's KV cache spec says into how many shards the layer can be split (max_tp_shards), use that as its head count. The
+    # model's number of KV heads is wrong for some layers, such as a sparse-attention indexer.
     if spec.max_tp_shards or not hasattr(module, "num_kv_heads"):
         return int(spec.max_tp_shards or 1)
     draft = engine.speculative_config and engine.speculative_config.draft_model_config

@@ -57,7 +57,8 @@ def evict_prompt(pool: BlockPool, request: Request, num_groups: int) -> None:
     for block_hash in request.block_hashes:
         for group in range(num_groups):
             evicted = None
-            # Evict repeatedly, because several cached blocks can have the same hash.
+            # vLLM's prefix cache can have several blocks with the same hash, and a lookup returns only one. Repeat until all are
+            # evicted.
             while (found := pool.get_cached_block(block_hash, [group])) and found[0] is not evicted:
                 evicted = found[0]
                 pool.evict_blocks({evicted.block_id})

@@ -24,7 +24,7 @@ from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = ["add_route", "follow_pool", "has_feed"]
 
-# The name of the polling method that is added to the engine core. The API server can call any such method by name.
+# The names of the methods that kvferry adds to vLLM's engine core, which the API server calls to get prefix cache changes.
 _POLL_METHOD = "kvferry_read_cache"
 _FEED_METHOD = "kvferry_request_cache_update"
 

@@ -182,8 +182,8 @@ def choose_cache_layout(engine: VllmConfig) -> str:
     # A block-major cache requires all layers to be alike. Check that on vLLM's layer_configs where they exist, because from vLLM
     # 0.35 on the KV cache specs are equal even for layers with different sliding windows.
     layers = known.get("layer_configs", specs)
-    # Under a MultiConnector the layout stays layer-major, because all child connectors must request the same layout. A
-    # MultiConnector gives its children a copy of the VllmConfig, so having the original object proves that there is none.
+    # Detect whether kvferry runs under a MultiConnector, which gives its children a copy of vLLM's VllmConfig instead of the
+    # original. If so, keep the layer-major layout, because all child connectors must request the same one.
     is_only_connector = known.get("vllm_config") is engine
     is_suitable = (
         is_only_connector
@@ -192,7 +192,8 @@ def choose_cache_layout(engine: VllmConfig) -> str:
         and all(layer == layers[0] for layer in layers)
         and _is_plain(specs[0])
         and (specs[0].block_size in _UNSPLIT_BLOCK_TOKENS or not engine.cache_config.user_specified_block_size)
-        # Speculative decoding rules out the block-major layout, because the draft model's backend may use other kernel blocks.
+        # With speculative decoding, the draft model's attention backend may need another block size. vLLM would have to split
+        # blocks for it, which a block-major cache does not allow.
         and engine.speculative_config is None
         and engine.attention_config.hisparse_config is None
     )
@@ -212,7 +213,8 @@ def _is_plain(spec: Any) -> bool:
         is_float = mode == "NONE" and spec.dtype.is_floating_point and spec.dtype.itemsize > 1
         is_dense = not any(packing) and spec.tokens_per_state == 1 and not isinstance(spec.block_stride_alignment, int)
     except AttributeError:
-        # A KV cache spec without attention's quantization and padding fields, such as a Mamba spec, has no plain pages.
+        # A spec that lacks the fields above, such as Mamba's, is not for attention, so its pages are not [heads, tokens,
+        # content].
         return False
     return is_dense and (is_float or mode == "FP8_PER_TENSOR")
 
@@ -232,7 +234,9 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
     blocks = Group(traits.block_size, is_cached=traits.prefix_cacheable)
     num_held_back = 0
     match policy:
-        case "window":  # The window includes the extra tokens that vLLM retains for multi-module MTP to recompute.
+        case "window":
+            # Extend the sliding window by the extra tokens that vLLM keeps. Multi-token prediction (MTP) with several draft
+            # modules needs them to recompute a request's last tokens.
             blocks = replace(blocks, window=params.sliding_window + params.extra_retained_tokens)
             num_held_back = max(params.extra_retained_tokens, not blocks.is_cached)
         case "chunk":
@@ -265,7 +269,10 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
 
 
 def _list_equivalent_managers(manager: type) -> list[str]:
-    """Return the names of a KV cache manager class and of the base classes that keep the same blocks, in MRO order."""
+    """Return the names of a vLLM KV cache manager class and of the base classes whose block allocation it inherits.
+
+    The list follows the MRO, and ends with the first class that defines any part of that allocation itself.
+    """
     names = []
     for base in manager.__mro__:
         names.append(base.__name__)

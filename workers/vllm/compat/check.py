@@ -87,8 +87,8 @@ _WORKER = (
     *_need("vllm.config:ParallelConfig.", "cp_kv_cache_interleave_size worker_extension_cls enable_eplb", _FINGERPRINT),
     *_need("vllm.lora.worker_manager:", "WorkerLoRAManager._load_adapter(lora_request)", "to identify LoRA adapters"),
 )
-# The start-up check requires the weight update methods that kvferry wraps only on vLLM's GPU worker. If another platform's worker
-# lacks such a method, no weights can change through it, so there is nothing to wrap.
+# kvferry wraps a worker's weight update methods to notice new weights. The start-up check insists on these methods only for
+# vLLM's GPU worker. Other platforms' workers may lack some, which is harmless, as no update can then use them.
 _GPU_WORKER = "vllm.v1.worker.gpu_worker"
 _RELOAD = f"{_GPU_WORKER}:Worker.reload_weights"
 _WEIGHTS = (

@@ -1,4 +1,7 @@
-"""Reads how much device memory a worker leaves unused. vLLM sizes its KV cache before it creates the connector."""
+"""Estimates how much device memory a vLLM worker has left for the GPU page tables that map pinned host memory.
+
+The connector cannot reserve that memory, because vLLM sizes its KV cache before it creates the connector.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,9 @@ from typing import Any
 
 from kvferry.workers.device.page_tables import PageTableBudget
 
-# These mirror the safety margin of device memory that vLLM keeps free with enable_extensible_kv_cache: a fraction of its peak
-# activation memory, with a minimum in bytes. vLLM relies on memory outside --gpu-memory-utilization for that margin. kvferry uses
-# the same memory for the GPU page tables of pinned host memory, so it subtracts the margin from its budget.
+# With enable_extensible_kv_cache, vLLM needs a safety margin of free device memory outside --gpu-memory-utilization. These
+# constants copy its size: a fraction of the peak activation memory, with a minimum in bytes. kvferry leaves that margin free when
+# it budgets device memory for the GPU page tables of pinned host memory.
 _MIN_MARGIN_BYTES = 1 << 30
 _MARGIN_FRACTION = 0.75
 

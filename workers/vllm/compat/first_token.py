@@ -66,7 +66,8 @@ def describe_sampler(engine: VllmConfig, request: Request) -> list[object]:
     from vllm import __version__
 
     traits: list[object] = [__version__, sorted(getattr(engine.model_config, "masked_token_ids", None) or ())]
-    # Include the reasoning state, because it decides whether the grammar already constrains the first token.
+    # With structured output, the prefill and decode instances must also agree on whether the model's reasoning has ended, because
+    # that decides whether the grammar constrains the first token.
     if (structured := request.structured_output_request) is not None:
         traits += [engine.structured_outputs_config, structured.reasoning_ended, structured.reasoning_parser_kwargs]
     if getattr(request.sampling_params, "thinking_token_budget", None) is not None:

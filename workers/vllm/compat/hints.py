@@ -40,7 +40,7 @@ def _read_leases(envelope: Any) -> dict[str, float]:
             elif action.action_type == "cpu.retain" and (seconds := _DEFAULT_SECONDS if ttl is None else _read_seconds(ttl)):
                 leases[lease] = max(seconds, leases.get(lease, 0.0))
     except (AttributeError, TypeError):
-        # The hints can be malformed, because vLLM does not validate them for an engine core in the caller's process.
+        # Ignore malformed kv_hints. They can get here because vLLM does not validate them if the engine core runs in-process.
         return {}
     return leases
 

@@ -119,8 +119,8 @@ def _find_queues() -> list[Any]:
         condition = getattr(queue, "_spin_condition", object())
         if all(hasattr(condition, name) for name in names):
             found.append(queue)
-        # A _spin_condition of None is normal for a queue whose writer is on another host. Any other unexpected value means that
-        # this vLLM release cannot be patched.
+        # The queue's _spin_condition is missing or lacks the expected fields, so its busy-polling cannot be patched. A value of
+        # None needs no warning, because it only means that the queue's writer is on another host.
         elif condition is not None:
             report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks MessageQueue._spin_condition or its fields")
     return found

@@ -100,7 +100,7 @@ def may_load_in_step(step: Step, *, has_siblings: bool) -> bool:
 
 
 def may_chain_block_copies(pool: BlockPool) -> bool:
-    """Return whether one copy-on-write of a step can read another's destination. Newer vLLM releases rule that out."""
+    """Return whether this vLLM release can schedule chained copy-on-write block copies, A to B and B to C, in one step."""
     return not hasattr(pool, "is_block_unmaterialized")
 
 

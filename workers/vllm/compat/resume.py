@@ -217,10 +217,11 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
     has_stop_string = output.finish_reason == "stop" and isinstance(output.stop_reason, str)
     finish_reason = FinishReason[output.finish_reason.upper()] if output.finish_reason and not has_stop_string else None
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)
-    # The output queue is detached, because it would merge the replayed results.
+    # Detach the request's output queue, so that vLLM returns each replayed result directly instead of merging them in the queue.
     queue = state.queue
     state.queue = None
-    # Tracing is turned off, because a span needs the engine's timestamps, which a replayed output lacks.
+    # Turn off tracing during the replay. vLLM builds a trace span from the engine core's timestamps, which output from another
+    # instance lacks.
     is_traced = processor.tracing_enabled
     processor.tracing_enabled = False
     stream_interval = state.stream_interval

@@ -90,7 +90,7 @@ def get_host_address() -> str:
 
 
 def is_default_quantization(model: Any) -> bool:
-    """Return whether the ``quantization_config`` of a ``ModelConfig`` is the one that its scheme's name implies."""
+    """Return whether a ``ModelConfig`` uses the default ``quantization_config`` of its quantization method."""
     from vllm.config.quantization import resolve_quantization_config
 
     return bool(model.quantization_config == resolve_quantization_config(model.quantization, None))
@@ -144,9 +144,10 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
-    """Return a function that says whether a step is in flight whose KV blocks vLLM will not free before it ends.
+    """Return a function that tells whether a KV load may write newly allocated blocks while an earlier step still runs.
 
-    While that is true, newly allocated blocks cannot be in use by that step, so a load may write them at once.
+    The function returns True if a step is in flight and vLLM defers freeing that step's blocks until it ends. The step then
+    cannot be using any newly allocated block.
 
     Call this while vLLM creates its scheduler.
     """

@@ -87,7 +87,7 @@ class Queues:
         return int(self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks())
 
     def count_missing_blocks(self, request: Request) -> int:
-        """Return the blocks that a request still needs for its tokens so far, if it has no hit in the prefix cache."""
+        """Return how many more KV blocks a request needs for its current tokens, assuming no prefix cache hit."""
         return int(self._scheduler._request_remaining_blocks(request))
 
     def list_unfinished(self) -> list[Request]:

@@ -24,7 +24,8 @@ from kvferry.workers.vllm.compat.runtime import find_on_stack
 _FEATURE = OptionalFeature.MOVES_AT_SHUTDOWN
 _COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", "to delay a shutdown")
 _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
-# The name of the engine core's added method that reports pending hand-offs. The API server calls it by this name.
+# The name of the method that kvferry adds to vLLM's engine core, which a stopping API server calls to learn whether KV hand-offs
+# are still pending.
 _HAS_HANDOFFS = "kvferry_has_handoffs"
 # How long a stopping API server waits for an engine core to say whether it has pending hand-offs. A core responds between two
 # steps, and routers' requests have drained by then, so no long step should delay it. A core that takes longer is treated as hung,
@@ -48,7 +49,8 @@ def guard_launchers() -> None:
     supervisor = getattr(sys.modules.get("vllm.entrypoints.launchers.dp_supervisor"), "DPSupervisor", None)
     if hasattr(supervisor, "_start_children"):
         intercept(supervisor, "_start_children", _start_supervised_servers)
-    # A spawned worker inherits no patches, so it must again protect its expert load balancer's process from SIGTERM.
+    # A worker process that was spawned, not forked, lacks its parent's patches. Reapply the one that keeps SIGTERM from ending
+    # vLLM's expert load balancer (EPLB) process during a drain.
     if multiprocessing.parent_process() is not None and find_gate() is not None:
         _guard_planner()
 

@@ -85,7 +85,7 @@ def _list_functions(connector: type) -> Iterator[FunctionType]:
         seen.add(value)
         if value.__module__ in _SHARED_MODULES or not f"{value.__module__}.".startswith(prefixes):
             continue
-        # Search the attributes too, which are a class's methods or the function that a decorator wraps.
+        # Also visit the object's attributes, to reach the methods of a class and the original function behind a decorator.
         pending += vars(value).values()
         if isinstance(value, type):
             pending += value.__bases__

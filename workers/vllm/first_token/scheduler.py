@@ -50,7 +50,8 @@ class FirstTokens:
         self._trails = trails
         self._scheduler = find_on_stack("SchedulerInterface")
         self._candidates: dict[str, _Candidate] = {}
-        self._due: dict[str, int] = {}  # These first tokens will be added to the current step's outputs.
+        # The first tokens that prefill instances have sampled and that this engine emits with the current step, by request ID.
+        self._due: dict[str, int] = {}
         # The first tokens from prefill instances, by request ID, that have been output but not yet passed to the model runner,
         # which gets each when its request is first scheduled.
         self._adopted: dict[str, int] = {}

@@ -220,7 +220,10 @@ class TransferAgent(Runtime):
 
     @property
     def may_have_finished(self) -> bool:
-        """Whether a load has ended, or a finished request waits for the end of its hand-off."""
+        """Whether the caller should poll for finished transfers.
+
+        It should if a KV load has ended, or if a finished prefill still keeps its blocks for a decode instance.
+        """
         return self._loads.has_ended or self._offers.num_kept > 0
 
     def take_finished(self, finished: Collection[str]) -> FinishedTransfers:

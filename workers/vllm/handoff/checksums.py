@@ -77,7 +77,10 @@ def explain_missing_checksums(error: KvferryError | None) -> KvferryError:
 
 
 class _MetadataCredit:
-    """The plan of a load that fetches only metadata, with one request and no staging slots."""
+    """Plans a transfer that fetches only a hand-off's metadata, which holds the KV checksums.
+
+    It takes one request to the prefill rank, and needs no staging memory because no KV is received.
+    """
 
     def __init__(self, sources: Sources) -> None:
         self.is_spent = False

@@ -39,13 +39,16 @@ class _Hold:
 
 
 class _Attempt(NamedTuple):
-    """One attempt at a prefill, which a preemption ends. ``is_offered`` is set once its last step is scheduled."""
+    """The progress of a request's prefill. A request that restarts after a preemption gets a new one.
+
+    ``is_offered`` is set once the prefill's last step is scheduled, which offers all its blocks to decode instances.
+    """
 
     request: Request
     num_preemptions: int
     is_offered: bool
     lengths: tuple[int, ...]  # The number of blocks that the prefill hands off in each KV cache group.
-    num_scheduled: int  # This counts the prompt's tokens up to the end of its latest scheduled step.
+    num_scheduled: int  # The number of prompt tokens that have KV once the prefill's latest scheduled step has run.
 
 
 class StagingPlanner:
@@ -124,7 +127,10 @@ class StagingPlanner:
         return replace(plan, chunks=tuple(chunks), prefixes=tuple(prefixes), abandoned=abandoned, hold=hold)
 
     def hold_loads(self, holds: Iterable[LoadHold]) -> None:
-        """Keep vLLM from reusing the blocks of failed loads, until the rank that may still write them releases them."""
+        """Take references on the blocks of failed GPU-to-GPU loads, so that vLLM cannot reuse them while a peer may write them.
+
+        The references are dropped when the receiving rank reports that the writes have ended.
+        """
         for hold in holds:
             self._holds[hold] = _Hold(self._touch(hold.blocks), 1)
             self._failed.add(hold.request)
@@ -138,7 +144,8 @@ class StagingPlanner:
             hold = self._holds[key]
             hold.num_ranks -= 1
             if not hold.num_ranks:
-                # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+                # Free the last blocks first. vLLM evicts blocks in the order in which they were freed, and should keep a prompt's
+                # start longest.
                 self._pool.free_blocks(reversed(self._holds.pop(key).blocks))
 
     def _get_lengths(self, req_id: RequestId, request: Request) -> tuple[int, ...]:
@@ -149,7 +156,10 @@ class StagingPlanner:
     def _cut_prefix(
         self, req_id: RequestId, request: Request, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]]
     ) -> list[Prefix]:
-        """Split a request's cached prefix by when its KV is final: already, after the previous step, or after this one."""
+        """Split a prefill's prefix cache hit into ranges by when they can be sent: now, after the previous step, or after this.
+
+        vLLM counts a block as cached once the step that fills it is scheduled, so part of a hit may not be computed yet.
+        """
         written = self._count_written(request)
         spans = (
             (Writer.EARLIER, 0, written.before_previous),

@@ -45,7 +45,8 @@ class _Prefill(Struct, eq=False):
     prompt: Prompt
     promised: bytearray  # One flag per block, set if the block was made available to decode ranks before the prefill's last step.
     offers: list[Outgoing] = field(default_factory=list)
-    # The runs of blocks that decode ranks may read before the prefill's last step, keyed by the position of their first block.
+    # The block IDs of each prompt chunk that decode ranks may read while the prefill still runs. The key is the index of the
+    # chunk's first block among the prompt's blocks.
     chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)
     is_abandoned: bool = False
     num_open: int = 0
@@ -269,16 +270,16 @@ class Offers:
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
-        # If the sidecar reads the KV cache in place, it was told at the start of the step that the prompt's remaining blocks are
-        # being computed, as one range. The message that they are ready to send must name that same range.
+        # Without staging, the sidecar reads the KV cache directly. At the start of the step it was told to expect all the
+        # prompt's remaining blocks as one range, so they must also be reported ready as one range.
         if self._cache is None:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # If earlier chunks of the prompt are available, announce these last blocks to the sidecar only once they are
-                # computed. It could otherwise request both in one GPU-to-host copy, and the earlier chunks would wait for this
-                # step. A decode rank that reshards KV (needs_pieces) requests the earlier chunks separately anyway, so it is told
-                # at once, and can plan the transfer while the step runs.
+                # If earlier chunks of the prompt are ready to send, hide the last chunk from the sidecar until it is computed.
+                # The sidecar could otherwise batch all chunks into one GPU-to-host copy, which would have to wait for this step.
+                # That cannot happen if the decode rank reshards the KV (needs_pieces), because it requests chunks separately.
+                # Such a rank is told at once, so that it can plan the transfer while the step runs.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -347,7 +348,7 @@ class Offers:
                 prefill.checksums.withdraw()
 
     def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Payload:
-        # Only ranks with staging buffers, which self._cache manages, accept requests for resharded KV, so it cannot be None here.
+        # self._cache is None only on a rank without staging buffers, and such a rank accepts no requests for resharded KV.
         assert self._cache is not None  # noqa: S101
         tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)

@@ -98,7 +98,7 @@ class StepWrites:
 
 
 def _find_first_write(request: Request, writes: Sequence[_Write], end: int) -> int:
-    """Return the first token of a request whose KV one of ``writes`` may still change, but at most ``end``."""
+    """Return how many of ``request``'s leading tokens, up to ``end``, have KV that none of the pending ``writes`` changes."""
     hashes = request.block_hashes
     for first, index, block_hash in writes:
         if first < end and (block_hash is None or (index < len(hashes) and hashes[index] == block_hash)):

@@ -22,8 +22,8 @@ __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
-# With --load-format model_share, vLLM copies the weights from a running peer, and reads the safetensors files only if there is
-# none. It is listed here for that fallback. ``copies.py`` identifies weights that do come from a peer.
+# Also treat --load-format model_share as reading safetensors files, which it does if there is no running peer to copy the weights
+# from. ``copies.py`` identifies weights that do come from a peer.
 _FILE_FORMATS |= {"model_share"}
 _MISTRAL_CONFIG = "params.json"
 

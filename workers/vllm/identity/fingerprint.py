@@ -86,7 +86,7 @@ def list_backends(layers: Sequence[Any]) -> list[str]:
 
 
 def has_plain_pages(layer: Any) -> bool:
-    """Return whether the shape and strides of an attention layer's cache say where each head is."""
+    """Return whether a layer's attention backend is known to lay out KV heads as the cache's shape and strides indicate."""
     return _PLAIN_BACKENDS.issuperset(list_backends([layer]))
 
 
@@ -95,7 +95,8 @@ def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: S
     yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads
-    # With max_tp_size, the fingerprint omits which heads this rank has, because each hand-off names the heads that it wants.
+    # With the ``max_tp_size`` setting, engines of different TP sizes must have equal fingerprints. So record only how many shards
+    # the model's KV heads form, and not which this rank holds. Each hand-off names the shards that it wants.
     if parts.is_cut:
         yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
     elif len(heads) < layout.total_heads:

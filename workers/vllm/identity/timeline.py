@@ -106,6 +106,9 @@ class ModelTimeline:
 
 
 def _combine(rank_names: dict[int, str]) -> str:
-    """Combine the ranks' identities of some weights. If all ranks agree, the result does not depend on their number."""
+    """Merge the digests that the ranks report for the model's weights, or for one adapter, into one for the engine.
+
+    If all ranks report the same digest, that is the result, so that engines with different numbers of ranks can match.
+    """
     names = set(rank_names.values())
     return names.pop() if len(names) == 1 else hash_values(sorted(rank_names.items()))

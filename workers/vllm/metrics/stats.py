@@ -54,7 +54,10 @@ def unidentified(num_prompts: int) -> Stats:
 
 
 def add_feature_changes(stats: Stats | None) -> Stats | None:
-    """Add this process's new reports of disabled features to ``stats``, which carry them to API servers on other hosts."""
+    """Add this process's new notices about disabled kvferry features to the connector's ``stats``.
+
+    vLLM delivers the stats to the API servers, so the notices reach those on other hosts too.
+    """
     journal = find_journal()
     if journal is None or not (lines := journal.export_changes()):
         return stats

@@ -182,12 +182,12 @@ class PackedCredits:
         self._num_requests = Counter[int]()
         self._early: deque[Credit] = deque()
         whole = self._plan_round(self._left)
-        # The batches that fetch all KV that is still missing when the prefill ends. It is reset to None, to be planned again,
-        # whenever some of that KV is requested early, while the prefill still runs.
+        # The batches of KV to request once the prefill has ended. Requesting some of that KV earlier makes this plan outdated, so
+        # it is then set to None and rebuilt later.
         self._last: deque[Credit] | None = deque(whole)
-        # Limit the number of rounds in which KV is fetched while the prefill still runs. Each request declares its share of the
-        # hand-off as 1 / num_segments, and the shares shrink with each round so that their sum stays below 1: round n multiplies
-        # num_segments by n (n + 1). Too many rounds would exceed the protocol's limit on that field, MAX_BLOCKS.
+        # KV is fetched in rounds while the prefill still runs. In round n, the requests' ``num_segments`` field is multiplied by
+        # n (n + 1), as the class docstring explains. Limit the number of rounds, so that the field stays within the protocol's
+        # maximum, MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -228,10 +228,10 @@ class PackedCredits:
             self._num_rounds.update(set(ranks))
 
     def _plan_round(self, tables: Sequence[BlockTable], end_token: int = 0) -> list[Credit]:
-        """Return the batches of staging slots, with their requests to prefill ranks, that fill the blocks in ``tables``.
+        """Plan the requests to prefill ranks that fetch the KV for the blocks in ``tables``, in batches that fit staging memory.
 
-        While the prefill runs, ``end_token`` is the number of tokens computed so far. It is 0 for the load's final requests,
-        which also tell the prefill ranks that send nothing to free their KV.
+        While the prefill still runs, ``end_token`` is the number of tokens that it has computed. Pass 0 for the load's final
+        requests. Those also tell the prefill ranks whose KV is not needed to free it.
         """
         batches, unneeded = self._packer.plan(self._sharding, tables, self._max_slots)
         planned: list[Credit] = []
@@ -249,9 +249,9 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            # This rank's sidecar regards a hand-off as unfinished until it has forwarded the request numbered
-            # ``num_segments - 1``. If KV was fetched in several rounds, num_segments can exceed the actual number of requests, so
-            # the final round skips numbers to end on that one.
+            # The requests of a hand-off are numbered, and this rank's sidecar considers it finished only after request
+            # ``num_segments - 1``. If some KV was fetched while the prefill ran, there can be fewer requests than that. So skip
+            # ahead in the numbering, to give the last request that number.
             if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)

@@ -157,10 +157,12 @@ def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
 
 
 def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable]) -> Indices:
-    """Return the attention-kernel blocks that hold a slice of KV. Raises ValueError if the rank does not have it.
+    """Return the indices of the attention-kernel blocks in this rank's cache that hold the slice of KV ``piece``.
 
-    A peer with larger blocks also asks for kernel blocks outside the prompt or its sliding window. It gets the nearest block
-    instead. Attention masks those tokens, so any finite values will do.
+    If the peer has a larger block size, the slice can extend beyond the prompt or its sliding window. Those positions map to the
+    nearest block that exists. That is harmless, because attention masks them, so any finite values will do.
+
+    Raises ValueError if the rank does not have the slice.
     """
     sharding = model.sharding
     place = model.sharding.locate(rank)
@@ -173,7 +175,8 @@ def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable
         positions, owners = np.divmod(positions, sharding.dcp_size)
         if (owners != place.dcp_rank).any():
             raise ValueError("the tokens are on another rank, probably because the block sizes differ")
-    # The layer has no blocks to send if its attention window starts just after the prompt's last transferred token.
+    # A layer with local attention has no blocks to hand off if its window starts after the last transferred token. A request for
+    # its KV is then invalid.
     if not blocks:
         raise ValueError(f"layer {piece.layer} has no blocks for this prompt")
     indices = np.clip(positions - (end - len(blocks)), 0, len(blocks) - 1)
@@ -206,10 +209,10 @@ def _list_routes(model: Model, rank: int, source: Sharding) -> tuple[_Route, ...
 def _choose_holders(
     source: Sharding, stage: int, dcp_rank: int | None, num_shards: int, wanted: range, nearest: int
 ) -> tuple[tuple[range, int], ...]:
-    """Return ranges that cover the ``wanted`` shards, each with a prefill rank that holds it.
+    """Choose the prefill ranks from which to read the ``wanted`` tensor-parallel shards of a layer's KV.
 
-    Among ranks with the same shards, the one closest to the TP rank ``nearest`` is chosen. The result is empty if some shard has
-    no holder.
+    Returns (range of shards, prefill rank) pairs, or nothing if no rank has one of the shards. If several ranks have copies of a
+    shard, the one whose TP rank is closest to ``nearest`` is chosen.
     """
     places = {rank: source.locate(rank) for rank in range(source.num_ranks)}
     holders: dict[range, int] = {}

@@ -87,7 +87,8 @@ class Generation:
     """
 
     name: str = field(default_factory=lambda: secrets.token_hex(8))
-    prompts: dict[str, Prompt] = field(default_factory=dict)  # The keys are the request IDs that were passed to `generate`.
+    # The state of each of the response's prompts, by the request ID that was passed to ``AsyncLLM.generate``.
+    prompts: dict[str, Prompt] = field(default_factory=dict)
     turn: asyncio.Condition = field(default_factory=asyncio.Condition)
     num_replayed: int = 0
 
@@ -102,8 +103,8 @@ async def follow(
     turn = generation.turn
     async with aclosing(results):
         try:
-            # Await the engine's first result before yielding the previous instance's outputs. This await submits the request, and
-            # only the submission fills ``call.replayed``.
+            # Fetch the engine's first result now, but yield it only after the previous instance's outputs. Fetching it submits
+            # the request to the engine, and those outputs are replayed into ``call.replayed`` only during that submission.
             result = await anext(results, None)
             for position, earlier in sorted(call.replayed.items()):
                 async with turn:

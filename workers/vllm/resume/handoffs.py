@@ -65,8 +65,8 @@ class MoveHandoffs:
         if not queued:
             return
         self._queues.remove([move.prefill for move in queued])
-        # Each migration to another instance needs a batch slot for a short prefill request that hands off the KV. If one of those
-        # is running, the next can take over its slot, so nothing needs to be preempted.
+        # A request migrates to another instance by means of a short prefill request that hands off its KV. If such a prefill is
+        # running, it will soon free its batch slot for the next one, so no request has to be preempted.
         has_place = any(is_running(move.prefill) for move in self._moves.values())
         # Do not preempt while a request with loaded external KV is waiting. vLLM would give the freed batch slot to that request,
         # instead of to the prefill request that hands off a migrating request's KV.
@@ -77,9 +77,9 @@ class MoveHandoffs:
 
     def _preempt_one(self, moves: list[_Move]) -> None:
         for move in moves:
-            # Preempt a migrating request only if its KV can still be handed off afterwards. The prefill request that does so
-            # takes the KV from the prefix cache, which needs equal cache salts. They differ after a weight update, because the
-            # connector then gives running requests a random salt to hide their stale KV.
+            # After a preemption, a migrating request's KV can be handed off only from the prefix cache. So do not preempt it if
+            # its cache salt differs from that of the prefill request that hands the KV off. That happens after a weight update,
+            # when running requests get a random salt to hide their stale KV.
             is_stale = move.moving.cache_salt != move.prefill.cache_salt
             is_cached = may_reuse_kv(move.moving) and not is_stale
             if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:

@@ -175,6 +175,7 @@ class ModelCheck:
         if difference := find_model_difference(earlier, own.weights, own.adapter if is_loaded else earlier.adapter):
             self.refuse(req_id, difference)
         elif own.has_stale_kv:
-            # Refuse the request although the weights match now, because some of its KV may come from the ones that they replaced.
+            # The current weights and adapter match those of the request's previous instance, but were loaded after the request
+            # started here. Refuse to resume it, because some of its KV may come from the weights or adapter before that load.
             had_other_weights = self._timeline.is_stale(BASE, sequence.first_step)
             self.refuse(req_id, Difference.WEIGHTS if had_other_weights else Difference.ADAPTER)

@@ -115,7 +115,8 @@ class RequestCheck:
             backend = getattr(params.structured_outputs, "_backend", None) or grammars.backend
             switches = ("disable_any_whitespace", "disable_additional_properties", "enable_in_reasoning")
             settings["grammar settings"] = " ".join([backend, *(name for name in switches if getattr(grammars, name, False))])
-            # The reasoning parser matters, because a grammar applies only after the reasoning ends.
+            # An instance that resumes structured output needs the same reasoning parser, because the grammar applies only once
+            # that parser has detected the end of the reasoning.
             settings["reasoning parser"] = grammars.reasoning_parser
         if getattr(params, "thinking_token_budget", None) is not None:
             reasoning = getattr(self._engine, "reasoning_config", None)

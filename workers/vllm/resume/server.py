@@ -107,8 +107,8 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # The snapshot records a single weight identity for all ``n`` samples, and each advance() call overwrites it with that of
-        # the sample's last token. Process running samples last, because a finished one may have ended before a weight update.
+        # The snapshot names one set of weights for all ``n`` samples: those of the sample that this loop visits last. Visit
+        # running samples last, because a finished one may have ended before a weight update.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
@@ -199,7 +199,8 @@ class ServerAdapter:
             await original(request)
         elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):
             await original(discarded)
-        if call.resolved is None:  # The prompt is hashed after the request is submitted, so that the engine works meanwhile.
+        # Hash the prompt for a later failover only after submitting the request, so that the hashing overlaps with its prefill.
+        if call.resolved is None:
             call.resolved = self._check.describe(request, call.parsers)
 
     def _find_difference(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> str | None:
@@ -262,9 +263,9 @@ class ServerAdapter:
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
-        # The replay has finished this sample, so the engine will produce no output that closes the request's stream. Close it
-        # here if all ``n`` samples have finished. For a non-streaming request with several samples, vLLM returns a result only
-        # with the last one, so no result means that others are unfinished.
+        # This sample had already finished on the previous instance, so no engine output will close the request's stream. Close it
+        # here if the request's other samples have finished too. With ``n`` above 1 and no streaming, ``result`` is None until
+        # they have.
         if result.finished if result else state.parent_req is None:
             compat.end_results(state)
         return False
@@ -283,7 +284,7 @@ def _get_transfer_params(request: Any) -> dict[str, Any]:
 
 
 def _list_earlier(stream: Stream, call: Prompt, state: Any) -> list[tuple[int, Output]]:
-    """Return the earlier outputs of one sequence, with their positions in the stream."""
+    """Return what one sequence of a resumed request generated on earlier instances, as (position in the response, output)."""
     key = call.index, state.request_index
     return [(position, each) for position, each in enumerate(stream.earlier_outputs) if (each.prompt, each.sample) == key]
 

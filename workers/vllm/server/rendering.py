@@ -26,7 +26,8 @@ def add_rendering_routes(app: Any) -> None:
 class _Routes:
     def __init__(self, state: Any) -> None:
         self._state = state
-        # With one thread, concurrent calls hash an adapter's files only once.
+        # Hash LoRA adapter files on a single thread, so that concurrent requests for one adapter reuse the first one's cached
+        # hash.
         self._hashing = ThreadPoolExecutor(1, "adapter-digests")
 
     async def identify_adapter(self, request: Any) -> Any:

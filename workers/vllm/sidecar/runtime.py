@@ -117,8 +117,8 @@ class SidecarConnection(Session):
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the lost sidecar session. The engine then moves its KV cache to private memory and prefills prompts itself."""
-        # `_` is the error that ended the sidecar session, if any. It keeps that name for backward compatibility, because this
-        # signature was public in earlier kvferry releases.
+        # The parameter `_` is the error that ended the sidecar session, or None. Although it is used, it cannot be renamed,
+        # because this method was public in earlier kvferry releases.
         if _ is not None:
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
@@ -182,7 +182,10 @@ class Runtime:
         return self.connection.attachment is not None and not self.connection.is_lost
 
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
-        """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
+        """Make an RPC to the prefill instance at ``address``, normally through this rank's sidecar.
+
+        Without a sidecar, the rank connects to the instance itself, so that it can still tell the instance to free unneeded KV.
+        """
         is_relayed = self.has_sidecar() and not self.endpoint.is_direct
         return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
 

@@ -59,7 +59,7 @@ class EngineBlocks:
         self.num_held = 0
 
     def get(self, table: Sequence[int], position: int) -> KVCacheBlock | None:
-        """Return the block at a position of a block table, unless the request has none there."""
+        """Return the KV block at ``position`` in a request's block table, or None if it is missing or is vLLM's null block."""
         block = self._pool.blocks[table[position]] if position < len(table) else None
         return None if block is None or block.is_null else block
 
@@ -109,7 +109,8 @@ class EngineBlocks:
         self.num_held += len(blocks)
 
     def release(self, blocks: Sequence[KVCacheBlock]) -> None:
-        # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+        # Free the last blocks first. vLLM evicts blocks in the order in which they were freed, and should keep a prompt's start
+        # longest.
         self._pool.free_blocks(reversed(blocks))
         self.num_held -= len(blocks)
 

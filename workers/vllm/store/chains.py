@@ -24,7 +24,8 @@ from kvferry.workers.vllm.cache.groups import Groups
 
 __all__ = ["Chains", "Entry"]
 
-# Block keys are cached in chunks, so that a conversation's next turn need not derive them again. The cache takes up to 20 MB.
+# Derived block keys are cached, so that a conversation's next turn need not derive them again. These constants set the size of a
+# cache entry and the number of entries, which take up to 20 MB in all.
 _CHUNK_KEYS = 64
 _MAX_CHUNKS = 4096
 
@@ -66,13 +67,16 @@ class Chains:
         return len(self._unit)
 
     def count_units(self, num_tokens: int) -> int:
-        """Return the number of whole units of ``unit_tokens`` tokens whose KV depends only on the first ``num_tokens`` tokens."""
+        """Return how many whole units of ``unit_tokens`` tokens can be given store keys in a sequence of ``num_tokens`` tokens.
+
+        The last ``lookahead`` tokens do not count, because a draft model's KV for them depends on tokens that are not known yet.
+        """
         return max(0, num_tokens - self.lookahead) // self.unit_tokens
 
     def find_last_boundary(self, num_tokens: int) -> int:
-        """Return how many units of ``unit_tokens`` tokens can be stored for a sequence of ``num_tokens`` tokens.
+        """Return the length of the longest prefix of a ``num_tokens``-token sequence that can be written to the KV store.
 
-        Its last token does not count, because it has no KV yet.
+        The length is in units of ``unit_tokens`` tokens. The prefix excludes the sequence's last token, which has no KV yet.
         """
         return min(self.count_units(num_tokens), (num_tokens - 1) // self.unit_tokens)
 
@@ -86,7 +90,10 @@ class Chains:
         return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
     def list_chain(self, first: int, end: int) -> list[Entry]:
-        """Return the entries [first, end) of the list of a prompt's full-attention blocks, in the order that the store uses."""
+        """Return the KV cache group and block table position of a prompt's full-attention blocks [first, end).
+
+        The indices refer to the store's single list of those blocks, which interleaves all full-attention groups.
+        """
         places = (divmod(index, len(self._unit)) for index in range(first, end))
         return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
 
@@ -123,11 +130,14 @@ class Chains:
         return sorted(entries, key=lambda entry: (self.find_end(entry), entry.group))
 
     def find_end(self, entry: Entry) -> int:
-        """Return the number of tokens up to the end of a block."""
+        """Return the token position in the prompt at which the KV block ``entry`` ends (exclusive)."""
         return (entry.position + 1) * self.groups[entry.group].block_tokens
 
     def select_missing(self, entries: Iterable[Entry], num_cached: int, num_tokens: int) -> list[int]:
-        """Return the indices of the ``entries`` needed to extend a cached prefix of ``num_cached`` tokens to ``num_tokens``."""
+        """Select the blocks to read from the store to extend a cached prefix from ``num_cached`` to ``num_tokens`` tokens.
+
+        ``entries`` lists the candidate blocks, and the result has indices into it.
+        """
         needed = [group.find_needed(num_tokens) for group in self.groups]
         firsts = [max(span.start, num_cached // group.block_tokens) for span, group in zip(needed, self.groups, strict=True)]
         return [index for index, (group, position) in enumerate(entries) if firsts[group] <= position < needed[group].stop]

@@ -74,7 +74,7 @@ class RankBlockTracker:
 
     def stored(self, keys: Iterable[BlockKey], blocks: Iterable[StoredBlock]) -> None:
         """Record that the store pool has the blocks with ``keys``, and queue an event for each that was not known yet."""
-        # The lengths may differ, because ``blocks`` is empty if KV events are disabled.
+        # The zip is not strict, because if KV events are disabled, ``blocks`` is empty although ``keys`` is not.
         for key, block in zip(keys, blocks, strict=False):
             if key not in self._names:
                 self._names[key] = block.name
@@ -114,7 +114,7 @@ class EventAggregator:
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
-        self._stored: Counter[bytes] = Counter()  # This counts the pools that have each block.
+        self._stored: Counter[bytes] = Counter()  # The number of store pools that have each block, by vLLM's block hash.
         self._changes: list[Change] = []
         self._is_closed = False
 
@@ -132,7 +132,7 @@ class EventAggregator:
                 del self._stored[change.name]
 
     def end(self) -> None:
-        """Report all blocks as evicted and ignore further changes."""
+        """Queue an eviction event for every block that was published as stored, and ignore all later events from the pools."""
         self._changes += [EvictedBlock(name) for name, ranks in self._stored.items() if ranks == self._ranks]
         self._stored.clear()
         self._is_closed = True

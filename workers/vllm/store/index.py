@@ -46,21 +46,21 @@ A = TypeVar("A")
 _CALL_SECONDS = 6.0
 _FOLLOW_AGAIN_SECONDS = 1.0
 _FLUSH_POLL_SECONDS = 0.0002
-# A lookup sends at most this many token IDs, to stay within the size limit of a message.
+# A store lookup can include the prompt's token IDs, to find blocks that earlier kvferry releases stored. It includes at most this
+# many, to stay within the RPC's size limit.
 _MAX_SHARD_TOKENS = 1 << 19
-# A hit also needs the sliding window or recurrent state at its end. A lookup asks peer hosts for one at this many of the stored
-# prefix's last block boundaries. It has to try them, because the cluster's directory does not list windows or states.
+# The number of block boundaries, counted back from the end of a stored prefix, at which a lookup asks peer hosts for a sliding
+# window or recurrent state. The lookup has to guess, because the cluster's directory does not list windows or states.
 _NUM_REMOTE_TAILS = 2
-# A lookup tries to lease a sliding window or recurrent state from this host's store at up to this many prompt positions. An
-# attempt can fail, because positions are chosen by checking for just one block of each window, and its other blocks may be
-# missing.
+# The maximum number of prompt positions at which a lookup tries to lease a sliding window or recurrent state from this host's
+# store. It picks the positions by probing one block of each window, so a lease can fail because another block is missing.
 _MAX_LOCAL_TAILS = 4
-# To find a stored sliding window or recurrent state, a lookup checks this many of the stored prefix's last block boundaries
-# before all earlier ones. It usually succeeds there, because a conversation's previous turn has stored one at its end.
+# When searching a stored prefix for a sliding window or recurrent state, a lookup first probes only this many block boundaries at
+# the prefix's end. That usually suffices, because a conversation's previous turn stored its window or state there.
 _NUM_NEAR_BOUNDARIES = 16
-# With a draft model, earlier kvferry releases stored blocks under other keys, which omit the following tokens on which draft KV
-# depends. A lookup also tries those keys. These IDs name the two sets of blocks that it leases that way: the full-attention
-# blocks, and the sliding window or recurrent state.
+# The IDs of a prompt's two leases on blocks that earlier kvferry releases stored: one on full-attention blocks, and one on a
+# sliding window or recurrent state. They are needed only with a draft model, for which those releases derived different block
+# keys.
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -457,7 +457,10 @@ class _Index:
                 del self._prompts[prompt.find.request]
 
     def _publish(self, prompt: _Prompt, first: int) -> None:
-        """Queue KV events for a prompt's stored blocks from index ``first`` on, unless the pool does not report evictions."""
+        """Queue the KV events that report a prompt's blocks as stored, from block index ``first`` on.
+
+        Nothing is queued if the store pool does not report evictions, because subscribers would never learn that a block is gone.
+        """
         if self._following is None:
             self._following = self._tasks.spawn(self._follow_evictions())
         if prompt.find.generation > self._generation:

@@ -75,7 +75,7 @@ class _Running:
     """
 
     prompt: _Prompt
-    num_ranks: int  # This many ranks have not reported the end of the copy yet.
+    num_ranks: int  # The number of ranks that have not yet finished their share of this store read or write.
     blocks: Sequence[KVCacheBlock] = ()
     seal: Seal | None = None
 
@@ -114,10 +114,11 @@ class StorePlanner:
         return not (self._ready or self._running) and any(prompt.waiting for prompt in self._prompts.values())
 
     def look_up(self, find: Find, chain: Iterable[KVCacheBlock | None] | None = None) -> None:
-        """Start a prompt's store lookup. For a prompt that is already computed, pass its full-attention blocks as ``chain``.
+        """Start looking a prompt up in the KV store, which also allocates room for the blocks that the store lacks.
 
-        Those blocks are written when the pools have room. A request does not use the store if the pools still hold an earlier
-        prompt with the same ID.
+        If the KV is already computed, pass its full-attention blocks as ``chain``. They are written once that room is allocated.
+
+        This does nothing if the store pools still keep blocks allocated for an earlier request with the same ID.
         """
         if self.pools and find.request not in self._prompts and self._chains.count_units(len(find.inputs.token_ids)):
             prompt = self._requests[find.request] = self._prompts[find.request] = _Prompt(find, self.pools)
@@ -185,7 +186,10 @@ class StorePlanner:
         return prompt.num_written < self._count_chain(prompt)
 
     def read(self, request: RequestId, num_cached: int, num_tokens: int, tables: Tables) -> None:
-        """Plan the read of a request's tokens from ``num_cached`` to ``num_tokens``. If the hit is gone, the read will fail."""
+        """Plan to read the KV of a request's tokens [num_cached, num_tokens) from the store.
+
+        If the request no longer has a store hit for that range, this plans a read that fails, so that vLLM recomputes the tokens.
+        """
         prompt = self._requests.get(request)
         chains = self._chains
         boundary, rest = divmod(num_tokens, chains.unit_tokens)
@@ -203,8 +207,8 @@ class StorePlanner:
         blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
-            # Stop writing at the first block that the request no longer has. That happens if a model without full attention
-            # stores a sliding-window group instead, whose old blocks vLLM frees.
+            # Stop at the first block that vLLM has already freed. That happens for a model without full attention: the store then
+            # keeps all blocks of one sliding-window group, but vLLM frees them as they leave the window.
             if (block := self._blocks.get(tables[group], position)) is None:
                 break
             blocks.append(block)
@@ -240,7 +244,7 @@ class StorePlanner:
             self._settle(prompt)
 
     def cancel_waiting(self) -> None:
-        """Drop the writes that have not started."""
+        """Cancel the writes to the KV store that still wait for its pools to allocate room."""
         for prompt in list(self._prompts.values()):
             self._forget_waiting(prompt)
             self._settle(prompt)

@@ -250,7 +250,7 @@ class RankStore(Session):
                 if not self._has_succeeded(copy, started):
                     return
             is_complete = True
-        finally:  # A failed read is reported too, because the request cannot be scheduled without a result.
+        finally:  # Report the end of the store read even if it failed, because vLLM keeps the request waiting until then.
             self._end(copy, is_read=True, is_complete=is_complete)
 
     def _unmap(self) -> None:
@@ -290,7 +290,10 @@ class RankStore(Session):
         return started
 
     def _has_succeeded(self, copy: Copy, done: Future[None]) -> bool:
-        """Return whether a copy succeeded, and the store pool kept its slots reserved until it ended."""
+        """Return whether a store read or write ended without an error, and the rank is still attached to the same store pool.
+
+        If the rank has detached meanwhile, the pool may have reused the blocks during the copy.
+        """
         if done.cancelled():
             return False
         if (error := done.exception()) is not None:

@@ -218,9 +218,8 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        # The output is stored only if it extends beyond the part of the sequence that was already stored with the prompt
-        # (num_covered). With vLLM's streaming input, the prompt can grow after its store lookup, and the added tokens were not
-        # stored. So use the length at the lookup in that case.
+        # num_covered is the length that was already stored as the prompt, so the output needs storing only if it ends later. With
+        # vLLM's streaming input, tokens added after the store lookup were not stored, so use the prompt's length at the lookup.
         is_streamed = getattr(request, "resumable", False)
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
@@ -277,7 +276,7 @@ class StoreScheduler:
         return (*retracted, *self._events.take())
 
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
-        """Build the store lookup message for a request's first ``num_tokens`` tokens, or None if they cannot use the store.
+        """Build the store lookup for a request's first ``num_tokens`` tokens. Return None if they cannot use the store.
 
         ``skips`` limits where the sidecar looks for blocks that are not in its memory. False allows all tiers, and True excludes
         peers. None excludes all of them, and is for storing a finished response, whose KV the engine already has.

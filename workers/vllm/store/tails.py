@@ -107,7 +107,7 @@ class Tails:
             self._blocks.release(list(edges.values()))
 
     def cancel(self) -> None:
-        """Drop the pending writes of windows and states, and release the blocks that are held for them."""
+        """Cancel the pending store writes of sliding windows and recurrent states, and drop the references on their blocks."""
         self._end_responses()
         for name in list(self._edges):
             self.forget(name)
@@ -162,7 +162,10 @@ class Tails:
         return None if self._chains.groups[entry.group].is_state else self._blocks.get(tables[entry.group], entry.position)
 
     def _hold(self, name: RequestId, entries: Iterable[Entry], tables: Tables) -> _Blocks:
-        """Take references on the sliding-window blocks among ``entries`` that a request still has, and return them."""
+        """Keep vLLM from freeing a request's sliding-window blocks ``entries``, by taking references on them.
+
+        Returns the blocks by entry, leaving out those that the request no longer has.
+        """
         edges = self._edges.get(name, {})
         found = ((entry, edges.get(entry) or self._get_window_block(entry, tables)) for entry in entries)
         held = {entry: block for entry, block in found if block is not None}
