@@ -125,7 +125,7 @@ class Layers:
         num_heads = math.gcd(self._num_state_heads, *sizes) // tp_size
         sections = torch.split(items[0], [size // tp_size for size in sizes], 1)
         heads = [torch.unflatten(each, 1, (num_heads, -1)).transpose(0, 1).flatten(1) for each in sections]
-        # Skip torch.cat(), which copies, if the state has only one sharded section. That is the case for the large states.
+        # Avoid the copy that torch.cat() would make if there is only one tensor to join, as for the large recurrent states.
         joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]
         return self._tp_rank * num_heads, joined
 
@@ -137,7 +137,9 @@ class Layers:
             # copying it, so there is no copy to check.
             return
         if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
-            return  # MXFP8 scales need no entry of their own, because they are read together with their values.
+            # Do not audit the buffer of MXFP8 quantization scales separately. The audit reads them with the KV values that they
+            # scale.
+            return
         if kind == "mamba":
             self._add_recurrent(buffer, described)
         elif kind in _DRAFT_RINGS:
@@ -266,5 +268,8 @@ def _locate_state(prompt: Prompt) -> torch.Tensor:
 
 
 def _locate_with(list_items: Callable[[int, int], Any]) -> Callable[[Prompt], torch.Tensor]:
-    """Wrap ``list_items(request_row, num_tokens)`` as a function from a prompt to its state's indices, as a device tensor."""
+    """Return a function that finds the indices of a prompt's state in an SGLang buffer, as a tensor on the device.
+
+    ``list_items`` computes those indices from the request's row in ``req_to_token`` and the prompt's length.
+    """
     return lambda prompt: upload(np.asarray(list_items(prompt.row, len(prompt.tokens)), np.int64), prompt.slots.device)

@@ -68,8 +68,8 @@ class Reading:
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        # Routers poll for an audit's results only if they have asked for exact KV hashes. Any other router fetches the results
-        # just once, so the audit must be finished before this reply.
+        # Unless the router has asked for exact KV hashes, it fetches the audit's results only once and does not poll for more.
+        # The audit must then be finished before this reply.
         if not order.wants_digests:
             job.finish()
         if job.is_done and self._num_replaced is not None:

@@ -30,8 +30,8 @@ from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.identity.weights import get_identity
 
-# An audit keeps copies of only the last few recurrent-state checkpoints that a prefill caches, because each takes megabytes of
-# device memory. A later store hit for the prompt ends at one of those.
+# A prefill caches its recurrent state at several positions of the prompt. An audit keeps copies of only this many, the latest,
+# because each takes megabytes of device memory. A later store hit for the prompt resumes from one of those.
 _MAX_CACHED_STATES = 2
 _UNREADABLE = "the KV pool cannot be read"
 
@@ -138,7 +138,8 @@ class _Audits:
         if order.action.is_background:
             self._compat.lower_priority(request)
         if order.action in (Action.RECOMPUTE, Action.COLLECT):
-            # Keep the KV of the audit's own requests out of the radix cache, and thereby also out of the store.
+            # The router sends these requests only to recompute a prompt for an audit or to fetch audit results. Keep their KV out
+            # of the radix cache, and thereby also out of the KV store.
             request.skip_radix_cache_insert = True
         if order.action is Action.RELOAD:
             self._compat.hide_from_radix_cache(request, order.id)
@@ -246,8 +247,8 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        # A request is audited a second time when it migrates to another decode instance, so that the router can compare the KV
-        # that arrives there with this original. Nothing is loaded or computed here for that, so report all tokens as cached.
+        # This request was audited before, and is now migrating to another decode instance. Its KV is hashed again so that the
+        # router can verify the other instance's copy. That KV is all here already, so report every token as cached.
         if audited.reading is not None:
             earlier = audited.reading.header
             return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)

@@ -28,7 +28,8 @@ from kvferry.workers.sglang.cache.groups import Geometry
 __all__ = ["Prompt", "Sketcher"]
 
 _MIN_BLOCK_TOKENS = 16
-# The number of last tokens whose draft KV may change, because a drafter with several MTP layers recomputes them.
+# A draft model with several multi-token prediction (MTP) layers rewrites its KV for a prompt's last tokens during decoding. The
+# audit assumes that this affects at most this many tokens.
 _NUM_REWRITTEN_DRAFT_ROWS = 16
 
 
@@ -109,7 +110,10 @@ class Sketcher:
         return Capture(prompt, spans, copy_states(prompt, self._states))
 
     def capture_stored_states(self, prompt: Prompt, *, is_arrival: bool) -> Capture:
-        """Copy the recurrent states that go to the store, or have arrived from it."""
+        """Snapshot a prompt's recurrent states for an audit of the KV store.
+
+        ``is_arrival`` is true if the states have just been loaded from the store, and false if they will be written to it.
+        """
         return Capture(prompt, (), copy_states(prompt, self._stored_states), is_arrival)
 
     def list_rows(self, capture: Capture) -> Iterator[Rows]:

@@ -157,7 +157,8 @@ def _shard(state: State, buffer: Buffer, geometry: Geometry) -> CacheArray:
         return CacheArray(items)
     num_held = tensor.shape[1]
     num_heads = tensor.shape[1] * geometry.tp_size
-    # A rank with a single KV head may share it with other ranks, so take the total head count from the model instead.
+    # If each rank has one KV head, several ranks may hold copies of the same head. Multiplying by the TP size would then
+    # overcount the heads, so use the model's head count.
     if num_held == 1 and geometry.tp_size > 1:
         num_heads = geometry.num_window_heads if state is State.WINDOW else geometry.num_heads
         if buffer.origin.is_draft or geometry.tp_size % num_heads:
@@ -189,5 +190,8 @@ def _number(values: Iterable[H]) -> Iterator[tuple[H, int]]:
 
 
 def _empty(described: CacheArray) -> CacheArray:
-    """Return an array of the same shape without blocks, as a placeholder on the pipeline stages that lack its layer."""
+    """Return a copy of the cache array ``described`` that has zero blocks.
+
+    A pipeline stage uses it as a placeholder for a layer that another stage holds.
+    """
     return replace(described, array=np.empty((0, *described.array.shape[1:]), np.uint8))

@@ -32,7 +32,8 @@ def view_layers(queue: Any, args: Any) -> list[list[Any]]:
 
 
 def _view(pool: Any) -> list[list[Any]]:
-    # Require the exact pool classes, because their subclasses add scales or rearrange pages.
+    # Do not accept subclasses of SGLang's KV pools. They add quantization scales or rearrange pages, so they cannot be viewed as
+    # plain KV.
     if type(pool) is MLATokenToKVPool:
         buffers = [pool.kv_buffer]
     elif type(pool) is MHATokenToKVPool and pool.kv_cache_layout == "nhd":

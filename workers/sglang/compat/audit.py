@@ -79,7 +79,10 @@ def hide_from_radix_cache(request: Any, name: str) -> None:
 
 
 def lower_priority(request: Any) -> None:
-    """Give a request the lowest priority, but only under priority scheduling, because SGLang may otherwise refuse it."""
+    """Give a request the lowest scheduling priority.
+
+    This does nothing if priority scheduling is off, because SGLang may then refuse a request that has a priority.
+    """
     if (schedule := get_schedule()).enable_priority_scheduling:
         request.priority = sys.maxsize if schedule.schedule_low_priority_values_first else -sys.maxsize
 
@@ -104,7 +107,8 @@ class StageGather(Generic[T]):
         self._group = get_parallel().pp_group
         self._num_started = self._num_received = 0
         self._values: dict[int, list[T]] = {}
-        # The handles of asynchronous sends are kept, because they own the send buffers.
+        # The handles of recent asynchronous sends to the first pipeline stage. Dropping one could free a buffer that is still
+        # being sent.
         self._sends: deque[Any] = deque(maxlen=_MAX_GATHERS)
 
     def start(self, value: T) -> int:

@@ -18,7 +18,10 @@ _DRAFT_INPUTS = ("output_topk_p", "output_topk_index", "output_hidden_states", "
 
 
 def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None]) -> None:
-    """Call ``callback(request, index)`` when a row of the metadata buffers is ready to be sent, or has arrived."""
+    """Call ``callback(request, index)`` when a hand-off's metadata is ready to be sent, or has arrived.
+
+    The metadata, such as the first token and its log probabilities, is in row ``index`` of SGLang's metadata buffers.
+    """
 
     def fill(original: Callable[..., None], /, req: Any, *args: Any, **kwargs: Any) -> None:
         original(req, *args, **kwargs)

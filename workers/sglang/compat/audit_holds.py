@@ -46,9 +46,9 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # The finished requests whose KV pages stay allocated because an audit still reads them. SGLang's leak check accepts such
-        # pages only if their request is in one of the scheduler's known lists. This list therefore poses as that of SGLang's
-        # HiSparse feature, which is free because audits never run with HiSparse.
+        # The finished requests whose KV pages stay allocated because an audit still reads them. SGLang reports such pages as
+        # leaked unless their request is in a kind of list that it knows. So this list borrows the kind of SGLang's HiSparse
+        # offloading, which never runs together with audits.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)
@@ -89,8 +89,8 @@ class Holds:
             move([req], self._held)
 
     def _retract(self, original: Callable[..., Any], /, req: Any, **options: Any) -> Any:
-        # Finish the audit before the request is preempted. Blocking is acceptable, because SGLang waits for a copy of all its KV
-        # anyway.
+        # Finish the audit now, because the preemption frees the request's KV pages. Blocking the scheduler is acceptable, since
+        # SGLang itself blocks while it copies all of a preempted request's KV.
         self._end(req)
         return original(req, **options)
 

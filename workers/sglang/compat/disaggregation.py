@@ -77,7 +77,7 @@ def list_tail_slots(payload: list[int]) -> Any:
 
     Each request keeps those tokens in a circular buffer. The slot numbers index the concatenation of all these buffers.
     """
-    # Import here, so that only models with SGLang's dsa_tail state depend on this function existing.
+    # Import locally, so that an SGLang version without dsa_tail_slot_rows still works for models that do not need it.
     from sglang.srt.disaggregation.utils import dsa_tail_slot_rows
 
     return dsa_tail_slot_rows(payload)[0]
@@ -138,7 +138,8 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
         return received
 
     def vote(list_transferred: Callable[[], dict[str, bool]]) -> dict[str, bool]:
-        # Listing the finished transfers also receives the votes of the earlier pipeline stages, so it must come first.
+        # Call SGLang's original method first. As a side effect, it receives the earlier pipeline stages' votes on which failed
+        # requests' pages can be freed, and this stage combines those with its own.
         transferred = list_transferred()
         holds = list_holds()
         votes = reduce_to_min(scheduler, [int(is_quiescent(room)) for room in holds.values()])

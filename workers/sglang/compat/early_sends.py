@@ -40,8 +40,8 @@ def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_s
         send(req, allow_send=allow_send)
         return
     host_hit_length = req.host_hit_length
-    # Hide the host-memory hit for this call, or SGLang would leave those tokens out of the prefix that it sends before the
-    # forward pass.
+    # SGLang sends a cached prefix to the decode instance before the forward pass, but leaves out the tokens that HiCache loads
+    # from host memory. Set host_hit_length to 0 during the call, so that it sends those too.
     req.host_hit_length = 0
     sender.load_events = events
     try:

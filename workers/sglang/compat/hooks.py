@@ -94,7 +94,8 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
         if _uses(backend) and input_ids and not has_media:
             from kvferry.workers.resume.computation import pack_prompt
 
-            # An ID too large for the array's type can be ignored here, as check() rejects it below.
+            # Converting the prompt to an array overflows if a token ID is huge. Ignore that error, because the vocabulary check
+            # below rejects the prompt anyway.
             with suppress(OverflowError):
                 input_ids = pack_prompt(input_ids)
             check(input_ids, manager.model_config.vocab_size)

@@ -88,8 +88,8 @@ def observe_orders(
             true, it may return None to be called again in the scheduler's next iteration.
         on_step: Called in each iteration, also during a pause. Its argument is true if the scheduler is about to shut down.
     """
-    # The API server's requests to make a running request's KV available to another instance that this scheduler could not answer
-    # yet. Each is retried in every scheduler iteration, and is paired with the number of retries so far.
+    # When a request is to migrate, the API server asks this scheduler to make its KV available to the new instance. This list has
+    # the calls that could not be answered yet, each with its retry count. They are retried in every iteration.
     waiting: list[tuple[Any, int]] = []
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
@@ -304,7 +304,11 @@ def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) 
 
 
 def fill_metadata(queue: Any, request: Any, index: int) -> None:
-    """Fill in the row of SGLang's metadata buffers for a request whose KV came from a decode instance, which sends no row."""
+    """Write the hand-off metadata that SGLang expects for a request that has migrated here from another decode instance.
+
+    Only prefill instances send such metadata. This fills row ``index`` of SGLang's metadata buffers with the request's own
+    bootstrap room and media token counts instead.
+    """
     buffers = queue.metadata_buffers
     buffers.bootstrap_room[index][0] = request.bootstrap_room
     for column, count in enumerate(request.get_mm_token_counts(), 4):

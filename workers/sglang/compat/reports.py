@@ -21,7 +21,8 @@ def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
 
     ``get_weights`` returns an identifier of the current weights, or an empty string if their version is unknown.
     """
-    streamer = type(scheduler.output_streamer)  # The streamer's class is patched, because its instances have __slots__.
+    # Patch the class of SGLang's output streamer, because __slots__ prevents replacing methods on the instance.
+    streamer = type(scheduler.output_streamer)
     streamer.has_additional_customized_info = True
     intercept(streamer, "build_additional_customized_info", _add_reports)
     intercept(streamer, "stream_output", _hold_earlier_output)

@@ -58,8 +58,8 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     # stage.
     req.sampling_params = copy.copy(req.sampling_params)
     req.sampling_params.custom_params = params or None
-    # Attach the hash of the request's LoRA adapter now. It is needed below, and the patch that normally attaches it may run
-    # later.
+    # Hash the request's LoRA adapter now, to compare it below with the previous instance's adapter. Another kvferry patch hashes
+    # it for every queued request, but may run after this one.
     runtime.notify_of_request(label_request, scheduler, req)
     adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
     tracker = ComputationTracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)

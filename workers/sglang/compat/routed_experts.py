@@ -60,14 +60,20 @@ def _keep_rows(scheduler: Any, retract: Callable[..., Any], /, req: Any, **kwarg
 
 
 def _restore_rows(collect: Callable[..., None], processor: Any, /, req: Any) -> None:
-    """Collect a request's routed experts, using the saved copies for the tokens before its last retraction."""
+    """Have SGLang collect the MoE expert IDs of a request's tokens, and correct them if the request was preempted.
+
+    SGLang records the IDs by KV slot, so a preemption loses them. They are restored from the copy that was made before it.
+    """
     collect(processor, req)
     if (kept := getattr(req, "kvferry_kept_experts", None)) is not None:
         req.routed_experts[: len(kept)] = kept[: len(req.routed_experts)]
 
 
 def _limit_hit(compute: Callable[..., int], req: Any, /, input_len: int) -> int:
-    """Cap the length of a request's cache hit in all tiers, as SGLang does for ``logprob_start_len``."""
+    """Lower SGLang's limit on a request's prefix cache hit to the request's ``kvferry_max_hit``, if that is set.
+
+    SGLang then recomputes the later tokens, which records their routed experts. The limit applies to all HiCache tiers.
+    """
     return int(min(compute(req, input_len), getattr(req, "kvferry_max_hit", math.inf)))
 
 

@@ -45,7 +45,7 @@ def describe_precision() -> list[str]:
 
 def read_draft_settings() -> Any:
     """Return the settings of speculative decoding, or None if it is off."""
-    # Import here, so that only the features that call this function depend on SGLang having get_spec.
+    # Import locally, so that an SGLang version without get_spec breaks only the features that need speculative decoding settings.
     from sglang.srt.runtime_context import get_spec
 
     return get_spec() if get_spec().speculative_algorithm else None
@@ -66,8 +66,8 @@ def get_local_rank() -> int:
     """Return this scheduler's index among those of its server on this host."""
     parallel = get_parallel()
     ranks_per_host = max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes)
-    # Without DP attention, each DP rank is a model replica with its own schedulers, and so offsets the index. With DP attention,
-    # the DP ranks are subsets of the TP ranks, and add no offset.
+    # Without DP attention, each DP rank has its own set of schedulers, which are numbered after those of the lower DP ranks. With
+    # DP attention, the TP rank already distinguishes the DP ranks.
     replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0
     return int(replica * ranks_per_host + (parallel.pp_rank * parallel.tp_size + parallel.tp_rank) % ranks_per_host)
 
@@ -123,7 +123,8 @@ def notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req:
         callback(req, None)
     else:
         callback(req, scheduler.tp_worker.model_runner.lora_manager)
-        # Register the LoRA name again, because KV events look it up by extra_key, which the callback may have changed.
+        # SGLang maps each request's extra_key to its LoRA adapter's name, which it puts into KV events. The callback may have
+        # changed extra_key, so record that mapping again.
         scheduler._record_kv_event_lora_name(req, lora_name=None)
 
 

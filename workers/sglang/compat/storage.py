@@ -44,7 +44,7 @@ def read_conv_sections() -> tuple[list[int], int]:
 
 
 def make_lookup_result(num_pages: int, hits_by_pool: dict[str, int], restorable: list[int]) -> object:
-    # Import here, so that only models with several HiCache host pools depend on SGLang having this class.
+    # Import locally, so that an SGLang version without PoolTransferResult still works for models with a single HiCache host pool.
     from sglang.srt.mem_cache.hicache_storage import PoolTransferResult
 
     return PoolTransferResult(num_pages, hits_by_pool, restorable)

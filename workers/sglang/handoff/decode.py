@@ -161,9 +161,9 @@ class Receiver(Transfer, BaseKVReceiver):
         self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
         if 0 <= prefill_dp_rank < self.info.dp_size:
             self._ranks = self.info.addresses[prefill_dp_rank]
-        # There are no prefill ranks to contact. Store the error as a failed future, which fails the request at SGLang's next
-        # poll(). Failing right here would run the clean-up that deletes the instance from prefill_info_table, while other waiting
-        # requests still need that entry.
+        # The prefill ranks' addresses are unknown, so the request must fail. Defer that to SGLang's next poll() by storing a
+        # failed future. An immediate failure would delete the prefill instance from prefill_info_table while other waiting
+        # requests still need its entry.
         if not self._ranks:
             self.calls.append(Future())
             self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))

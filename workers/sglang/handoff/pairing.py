@@ -48,7 +48,10 @@ class Pairing:
         return self.decode_pp_size * sum(self._choose_replica(each) == rank.cp for each in self.routes.list_receivers(rank.tp))
 
     def list_bystanders(self, rank: Position) -> list[Position]:
-        """Return the prefill ranks that no decode rank reads, and that this one must notify so that they do not wait for it."""
+        """Return the prefill ranks that the decode rank ``rank`` must tell that their KV is not needed.
+
+        No decode rank reads from them, so they would otherwise keep waiting for a request. Each is assigned to one decode rank.
+        """
         ranks = [] if rank.pp else [Position(*each) for each in product(*map(range, self.prefill))]
         return [each for each in ranks[rank.tp :: self.routes.decode_tp_size] if not self.count_receivers(each)]
 

@@ -142,7 +142,8 @@ class Sender(Transfer, BaseKVSender):
         self.kv_mgr = mgr
         # SGLang sets this to a device event if another stream computes the next chunk. The send of that chunk then waits for it.
         self._next_send_wait_event: DeviceEvent | None = None
-        self.load_events: Sequence[DeviceEvent] = ()  # A send waits for these events if HiCache may still be loading its pages.
+        # The completion events of HiCache's host-to-device loads that may still write the KV pages. A send waits for them.
+        self.load_events: Sequence[DeviceEvent] = ()
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
         self._publishing: Future[bytes] | None = None
@@ -190,7 +191,8 @@ class Sender(Transfer, BaseKVSender):
     def send(self, kv_indices: Indices, state_indices: Sequence[Any] | None = None, *_: object, **__: object) -> None:
         event = self._next_send_wait_event
         self._next_send_wait_event = None
-        # The send need not wait for the current device stream, because SGLang has just synchronized it to read the page IDs.
+        # Wait for HiCache's host-to-device loads before sending the pages. There is no need to wait for the current device stream
+        # too, because SGLang has just synchronized it to read the page IDs.
         if self.load_events:
             event = join_events(self.load_events if event is None else [event, *self.load_events])
         self._num_unsent -= len(kv_indices)

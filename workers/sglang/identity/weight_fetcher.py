@@ -21,7 +21,10 @@ _DEFAULT_SECONDS = 600.0
 
 
 class _NamedTensors:
-    """Stands in for a list of (name, tensor), without a second copy of the whole checkpoint."""
+    """Presents fetched weights to SGLang's weight loader as a sized iterable of (name, tensor) pairs.
+
+    It copies one tensor at a time, whereas a list would hold a second copy of the whole checkpoint.
+    """
 
     def __init__(self, weights: Weights) -> None:
         self._weights = weights
@@ -49,9 +52,13 @@ def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
 
 
 def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
-    """Fetch the published weights, and hold them until SGLang drops the result or the next update starts."""
+    """Fetch the weights that a trainer has published as ``payload["handle"]``, and return their tensors.
+
+    The weights stay available until the returned object is garbage-collected or the next weight update starts.
+    """
     state = context.state
-    if BACKEND not in state:  # The client stays attached between updates, because mapping the pool is slow.
+    # Reuse the kvferry client across weight updates, because mapping the sidecar's shared memory is slow.
+    if BACKEND not in state:
         state[BACKEND] = Client(address=ensure_sidecar(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
     client, previous = state[BACKEND]
     previous.close()

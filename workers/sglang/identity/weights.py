@@ -49,8 +49,9 @@ class Identity:
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
-        # While SGLang's weight_version equals this value, the loaded weights count as unknown and their KV is not shared. It is
-        # the version from before the latest weight update, or SGLang's default version if the checkpoint could not be hashed.
+        # A value of SGLang's weight_version that does not identify the loaded weights. No KV is shared while the server has this
+        # version. It is the version from before the latest weight update, or SGLang's default version if the checkpoint could not
+        # be hashed.
         self._stale_version: str | None = _DEFAULT_VERSION
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):

@@ -47,7 +47,7 @@ class ComputationTracker:
         self.is_stream = is_stream
         self._earlier = earlier
         self._sent: ComputationReport | None = None
-        # This names the weights that computed the request's KV, or is None if several versions did.
+        # The identifier of the model weights that computed the request's KV, or None if that KV mixes several weight versions.
         self._kv_weights: str | None = None
         self._has_stepped = False
 

@@ -48,8 +48,8 @@ class RequestCheck:
         if self._stream.earlier_prompt is not None:
             request.text = None
             request.input_ids = list(self._stream.earlier_prompt)
-        # Clear max_new_tokens so that the API server does not validate it, since only the scheduler knows whether it fits.
-        # prepare() restores it after tokenization.
+        # Hide a resumed request's max_new_tokens from the API server's length check, because only the scheduler knows how many
+        # tokens this instance can generate. prepare() restores the limit after tokenization.
         request.sampling_params = request.sampling_params | {"max_new_tokens": None}
         if not self._is_prefill:
             request.sampling_params = adopt_sampling(request.sampling_params, self._earlier.sampling)

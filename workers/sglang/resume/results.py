@@ -41,8 +41,10 @@ class Results:
         self._earlier = stream.earlier_outputs
         self._cached = next((each.cached for each in self._earlier), None)
         self._earlier_text = "".join(each.text for each in self._earlier)
-        self._num_chars = self._num_tokens = 0  # The output characters and tokens passed to SGLang's parsers so far.
-        self._char_offset = self._token_offset = 0  # The engine's next result starts at these offsets in the output.
+        # How many characters and tokens of the output have been passed to SGLang's tool and reasoning parsers so far.
+        self._num_chars = self._num_tokens = 0
+        # The character and token positions in the whole output at which SGLang's next ``generate_request`` result starts.
+        self._char_offset = self._token_offset = 0
         # The (token, character) offsets in the output at which engine steps ended. A result that merges several steps is split
         # there.
         self._step_ends: deque[tuple[int, int]] = deque()

@@ -41,7 +41,8 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
     ``make_offer`` takes a running request's ``ReqState``, and makes its KV available for another instance to fetch. ``withdraw``
     cancels that, given the name of the returned ``Offer``.
     """
-    server = sys.modules.get("sglang.srt.entrypoints.http_server")  # This is None in an offline engine, which has no HTTP server.
+    # SGLang's HTTP server module, or None in an offline engine, which does not import it.
+    server = sys.modules.get("sglang.srt.entrypoints.http_server")
     adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
         adapter.can_render = _add_rendering(server.app, manager)
@@ -71,7 +72,8 @@ def _add_rendering(app: Any, manager: Any) -> bool:
     """Add the HTTP route that gives routers a request's prompt tokens. Return False if this SGLang cannot support it."""
     if not check_needs(OptionalFeature.RENDERING, needs.RENDERING):
         return False
-    from kvferry.workers.rendering import add_render_route  # The import is local, because the module needs Starlette.
+    # Import locally, so that only a process that serves HTTP needs Starlette.
+    from kvferry.workers.rendering import add_render_route
 
     add_render_route(app, rendering.PATHS, rendering.Renderer(app, manager).render)
     return True
@@ -185,7 +187,8 @@ class ServerAdapter:
         drop_forged_params(obj.sampling_params)
         stream = CURRENT.get()
         has_alias = _assign_alias(obj, stream, is_retry=RETRY_HEADER in getattr(request, "headers", ()))
-        # SGLang's generator reads obj only once it is iterated, so _run() can still edit the request after this call.
+        # This only creates SGLang's generator, which does not read the request ``obj`` until it is first iterated. A resumed
+        # request can thus still be given its previous instance's prompt and settings afterwards.
         generated = original(obj, request)
         if has_alias:
             generated = _restore_ids(generated)
@@ -220,8 +223,8 @@ class ServerAdapter:
             self._manager.abort_request(tokenized.rid)
         request.state = state
         state.kvferry_check = request.check
-        # SGLang may merge several engine steps into one result. Only tool and reasoning parsers need those split again, so record
-        # the step boundaries only for them.
+        # A busy SGLang API server merges the output of several engine steps into one result, which can make its tool and
+        # reasoning parsers misread a stream. If such parsers are enabled, record where each step ends, to split the result again.
         if state.obj.stream and self._settings.has_parsers:
             _observe_steps(state, request.results)
         await original(tokenized)
@@ -235,7 +238,8 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
     """
     known = stream.earlier_ids[0].strip('"') if stream and stream.earlier_ids else None
     if known and known != obj.rid and not _is_client_id(obj.rid, known):
-        # Derive the internal ID from the request ID that the previous instance generated, because the client knows only that one.
+        # The client knows this resumed request only by the ID that the previous instance generated. Embed that ID in the new
+        # internal one, so that the client can still abort the request.
         obj.rid = draw_alias(known)
     elif is_retry and obj.rid:
         obj.rid = draw_alias(obj.rid) if isinstance(obj.rid, str) else [draw_alias(each) for each in obj.rid]
@@ -258,7 +262,8 @@ def _observe_steps(state: Any, results: Results) -> None:
     A busy API server merges the outputs of several steps, and ``results`` splits them again for SGLang's tool parsers. Only the
     boundaries between steps matter for that, so a step is reported when the next one arrives.
     """
-    # Avoid a reference cycle, which would keep the prompt in memory until the next garbage collection.
+    # The wrapper below is stored on ``state``, so it refers to ``state`` only weakly. A reference cycle would keep the request's
+    # prompt in memory until the next garbage collection.
     append_text = WeakMethod(state.append_text)
     tokens = state.output_ids
     previous = ""

@@ -99,7 +99,8 @@ class Settings:
                 settings["tool parser"] = self._tool_parser
         if not params.ignore_eos:
             settings["end-of-sequence tokens"] = self._end_tokens
-        # Compare the stop strings too, because a server's chat template can add some to those of the request.
+        # An instance that resumes the request must use the same stop strings. An equal request body does not ensure that, because
+        # a server's chat template can add stop strings.
         if params.stop_strs or params.stop_regex_strs:
             settings["stop strings"] = hash_values(sorted(params.stop_strs), sorted(params.stop_regex_strs))
         if params.logit_bias:
@@ -137,5 +138,6 @@ def _hash_vocabulary(tokenizer: Any) -> str:
     try:
         return hash_values(sorted(tokenizer.get_vocab().items()))
     except (AttributeError, NotImplementedError):
-        # The server has no tokenizer, or one that cannot list its tokens, so instances compare only its class name.
+        # The server has no tokenizer, or one that cannot list its vocabulary. Use the tokenizer's class name in place of the
+        # hash, for the comparison with an instance that resumes a request.
         return type(tokenizer).__name__

@@ -28,7 +28,11 @@ class Sharding(Enum):
     """How tensor parallelism divides a host pool."""
 
     ATTENTION = auto()
-    """A pool of K and V is sharded by KV head. Any other, such as an MLA latent, is replicated if the main KV pool is."""
+    """The host pool has attention data.
+
+    If it holds K and V, it is sharded by KV head. Other data, such as an MLA latent, counts as identical on all tensor-parallel
+    ranks if the model's main KV pool is.
+    """
     REPLICATED = auto()
     RECURRENT = auto()
     """The pool has recurrent states, which are sharded by heads if SGLang describes their sharding."""
@@ -120,8 +124,8 @@ class KVFormat:
 
     def list_shards(self, share: Share) -> list[KVSpec]:
         """Return the specs under which earlier kvferry versions stored each rank's slice of a block, to convert that data."""
-        # Earlier kvferry versions could not store pages whose contiguous parts differ in size, so there is no old data to
-        # convert.
+        # A HiCache page consists of several memory ranges, such as one per layer. Earlier kvferry versions could not store pages
+        # whose ranges differ in size, so such a pool has no old data to convert.
         if len({span[0].size for span in self.spans}) > 1:
             return []
         first = self.config.tp_rank - share.index
@@ -135,7 +139,9 @@ class KVFormat:
         config = self.config
         pool = self.pool
         sizes = [span[0].size for span in self.spans]
-        page_format = (  # Stored block keys hash this text, so it must not change.
+        # This description of the page format is hashed into the store's block keys. Rewording it would make stored KV
+        # unreachable.
+        page_format = (
             f"{self.model.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
             f"tp {rank}/{size}, pp {config.pp_rank}/{config.pp_size}, "
             f"cp {config.attn_cp_rank}/{config.attn_cp_size}, layers {pool.start_layer}+{pool.layer_num}"

@@ -26,7 +26,8 @@ def count_rows(pool: Any) -> int:
 
     Each repetition is a *row*, which has data of all this rank's KV heads.
     """
-    # Require the exact pool classes, because their subclasses add scales or rearrange pages.
+    # Treat the layout of any subclass of these host pools as unknown, because subclasses add quantization scales or rearrange
+    # pages.
     if type(pool).__name__ not in ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost") or pool.storage_format_tag:
         return 0
     if pool.layout in ("page_first", "page_first_direct"):
@@ -90,7 +91,8 @@ def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list
     is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))
     if not (sections and is_dense and pool.temporal_buffer.numel()) or len(pool.conv_buffer) > 1 or pool.slot_state_buffers:
         return []
-    # The convolution and temporal states are both [slots, layers, 1, ...]. The temporal state's next axis is its heads.
+    # View Mamba's convolution and SSM (temporal) states as bytes. Their shapes are [slots, layers, 1, ...] and [slots, layers, 1,
+    # heads, ...].
     conv, temporal = (each.view(torch.uint8).numpy() for each in (pool.conv_buffer[0], pool.temporal_buffer))
     num_heads = math.gcd(*sections, temporal.shape[3] * tp_size)
     num_channels = pool.conv_buffer[0].shape[3 + axis]
