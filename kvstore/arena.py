@@ -313,7 +313,8 @@ def _create_file(size: int, directory: Path, allocate: _Allocate) -> Arena:
         hint = "Set --arena-dir to an existing directory on tmpfs or hugetlbfs."
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     free = stats.f_bavail * stats.f_frsize
-    if stats.f_blocks and size > free:  # A mount without size= reports no blocks and has no limit of its own.
+    # A mount without the size= option reports f_blocks == 0. It has no size limit, so its free space is not checked.
+    if stats.f_blocks and size > free:
         raise _mount_too_small(size, directory, f"{_format_size(free)} are free on that mount")
     is_unlimited_tmpfs = not stats.f_blocks and stats.f_bsize == mmap.PAGESIZE
     if is_unlimited_tmpfs or directory.resolve().is_relative_to(_SHM):

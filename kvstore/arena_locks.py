@@ -48,11 +48,13 @@ def is_locked(fd: int, number: int, count: int = 1) -> bool:
 
 
 def claim(fd: int, membership: int) -> None:
-    """Tell the sidecar which engine this worker belongs to, by moving the worker's file lock to the offset ``membership``.
+    """Mark the pool's shared memory as in use by this worker's engine, by locking the byte at offset ``membership``.
 
-    The worker holds a one-byte lock on the pool's shared memory for as long as it can access it, and ``membership`` is its
-    engine's number. The sidecar checks that offset before it reuses the blocks of an engine that has left. If the move fails, the
-    worker keeps the lock that came with ``fd``, which the sidecar attributes to every engine that the worker could belong to.
+    ``membership`` is the number that identifies the engine. After an engine disconnects, the sidecar reuses its blocks only once
+    that byte is unlocked.
+
+    ``fd`` arrives with a temporary lock that identifies no engine, and this call drops it. If locking fails, the temporary lock
+    stays, and protects the blocks of every engine that the worker could belong to.
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)

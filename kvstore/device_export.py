@@ -62,7 +62,8 @@ MAX_FDS = 253
 _MAX_WRITABLE_PIECES = 2048
 _MAX_ADDRESS = 1 << 62
 _RESPONSE_SECONDS = 30.0
-_REGISTER_SECONDS = 120.0  # Registration can be slow, because every RDMA port maps the whole KV cache.
+# The timeout for the sidecar's RDMA registration of a KV cache. It is long, because every RDMA port maps the whole cache.
+_REGISTER_SECONDS = 120.0
 _OLD_REFUSAL = "the dma-buf request is malformed"
 _TOO_OLD = "the sidecar is too old to receive into device memory; upgrade it to this engine's version of kvferry"
 

@@ -42,7 +42,7 @@ class HoldEvent(IntEnum):
     QUIESCED = auto()
     """No peer can access the blocks any longer."""
 
-    # Earlier releases exported the events under the following names.
+    # The following are aliases, kept for code that uses the event names of earlier kvferry releases.
     TAKEN_UNTIL = ACQUIRED_WITH_DEADLINE
     TAKEN = ACQUIRED
     LET_GO = RELEASED

@@ -63,7 +63,7 @@ class Block:
         return list(map(attrgetter(field), blocks))
 
     def derive_state(self) -> BlockState:
-        """Return the state that the writer and the reference counts imply."""
+        """Compute whether the block is free, owned, leased or quarantined from its ``writer`` and reference counts."""
         if not self.holders:
             return BlockState.FREE
         if self.holders == self.quarantined:
@@ -116,7 +116,7 @@ class Hold:
     is_joint: bool = False
 
     def append(self, blocks: Sequence[BlockId]) -> None:
-        """Add newly allocated blocks."""
+        """Append newly allocated blocks to the owner's block list. They have no keys until they are published in the cache."""
         self.places.update(zip(blocks, count(len(self.blocks))))
         self.blocks += blocks
         self.keys += [None] * len(blocks)
@@ -168,7 +168,10 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
 
 
 def check_hold(owner: OwnerId, hold: Hold) -> None:
-    """Raise AssertionError unless an owner's list of blocks agrees with the keys and indices that are recorded for them."""
+    """Raise AssertionError if ``hold``, the record of one owner's blocks, is inconsistent.
+
+    It must list each block once, have one entry in ``keys`` per block, and map each unshared block to its index in the list.
+    """
     places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
     if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
         raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")

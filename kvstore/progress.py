@@ -37,12 +37,12 @@ class Progress:
 
     @contextmanager
     def track(self, activity: object) -> Iterator[None]:
-        """Mark the duration of a slow ``activity``.
+        """Return a context to wrap around a slow ``activity``, such as allocating a pool.
 
-        Its latest progress message is part of the sidecar's status until the context ends.
+        The sidecar's status shows the activity's latest message from :meth:`report` until the context exits.
         """
         if not self._activities:
-            # Restart the logging interval, so that work which ends within it logs no progress.
+            # Delay the first progress log line by a full logging interval, so that short activities log nothing.
             self._logged_at = time.monotonic()
         try:
             yield
@@ -50,7 +50,7 @@ class Progress:
             self._activities.pop(activity, None)
 
     def report(self, activity: object, text: str) -> None:
-        """Record that ``activity`` has advanced."""
+        """Set ``text`` as the status of ``activity``, and touch the progress file so that the engine keeps waiting."""
         self._activities[activity] = text
         with suppress(OSError):
             (resolve_socket_dir(self._socket_dir) / PROGRESS_FILE).touch()

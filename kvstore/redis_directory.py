@@ -128,15 +128,16 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # Delete the block entries of nodes that have left. Each entry names its node by an ID (tag), so a tag that is missing
-        # from the table of live nodes belongs to such a node. Check the tags that the previous report found in Redis, and keep
-        # those of this report for the next one. That way the table is always newer than the tags, and a node that has just joined
-        # is not mistaken for one that has left.
+        # Delete the block entries of departed nodes, whose IDs (tags) are missing from the table of live nodes. Only IDs that the
+        # previous call saw in block entries are checked. The table was read after those, so a node that has just joined cannot be
+        # mistaken for one that has left.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():
             await reclaim(self._link, partition, tags)
-        if full:  # Roll back the partitions that had room, because the node treats the whole report as rejected.
+        if full:
+            # Redis ran out of memory, but may have added some of the report's keys. Remove them again, because the node takes the
+            # error below to mean that none were added.
             await self._run_and_refresh_tags(reporting(tag, InventoryReport(report.address, (), report.stored)))
             raise OverloadedError(f"{self._link.peer} has no memory for more placements", hint="Increase its maxmemory setting.")
         return digest if is_current else NOTHING

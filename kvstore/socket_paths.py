@@ -30,7 +30,8 @@ def allow_sidecar(socket_path: Path) -> None:
     directory = socket_path.parent.stat()
     if directory.st_uid == os.geteuid() or directory.st_mode & 0o077:
         return
-    # The engine is root here, so it must not follow a link that the directory's owner has put in the socket's place.
+    # Only root can enter another user's private directory, so this process is root. Do not follow symlinks: the directory's owner
+    # could replace the socket with one, to make any file world-writable.
     fd = os.open(socket_path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if stat.S_ISSOCK(os.fstat(fd).st_mode):

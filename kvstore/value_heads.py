@@ -37,7 +37,8 @@ __all__ = [
 VALUES_MODEL = "kvferry values/"
 HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
-_HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
+# The header is padded so that the stored bytes that follow it start on a CPU cache line.
+_HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")
 HEADER_BYTES = _HEADER.size
 # The header fields that decide which of two copies of a client's value is newer. After the magic bytes come the put's timestamp,
 # an alias key that identifies the value in pools of any block size, and whether the value is immutable. Earlier kvferry releases

@@ -96,7 +96,10 @@ class Contents:
                 self.inventory.update(key, is_stored=True)
 
     def _may_list(self) -> bool:
-        """Return whether to list more of the disk. It is listed only as fast as the directory takes keys, so none pile up."""
+        """Return whether to queue more of the disk's block keys for reporting to the cluster directory.
+
+        The scan of the disk pauses while many keys are still unreported, so that they do not pile up in memory.
+        """
         return self._listing is not None and self.inventory.num_unreported < 2 * _KEYS_PER_STEP
 
     def _follow_disk(self, disk: DiskIndex) -> None:

@@ -81,7 +81,8 @@ class EmbeddedDirectory:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         self._forget_expired()
-        # Free departed nodes' block entries here too, because routers keep listing nodes even after the last one has left.
+        # Index entries of departed nodes are freed in batches, normally on each announcement. Free a batch here too, so that
+        # routers' calls finish the clean-up if no node is left.
         self._placements.give_back()
         nodes = [entry.node for entry in self._entries.values()]
         return tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))

@@ -26,13 +26,12 @@ _MAX_KEYS = 1024
 
 
 class Inventory:
-    """Tracks which of a pool's keys the directory knows. A key stored and removed between two reports is never reported.
+    """Tracks which of a node's block keys have been reported to the cluster directory, and which changes are still to be sent.
 
-    ``reported`` is the set in which to keep the reported keys. If the pool has a disk tier, pass that tier's set,
-    ``DiskIndex.reported``, which takes only one byte for each key on disk.
+    A key that is stored and removed between two reports is never reported.
 
-    When all keys must be reported again, the inventory clears that set. ``Tiers``, the object that reports which blocks enter and
-    leave memory and disk, notices the reset and lists every key on the disk again, so that those are reported too.
+    ``reported`` is the set in which to keep the reported keys. If the pool has a disk tier, pass ``DiskIndex.reported``, which
+    takes only one byte per key on disk. A full resync clears the set, which signals the disk tier to list its keys again.
 
     Attributes:
         position: Journal position of the first pool change that has not been applied.
@@ -68,10 +67,10 @@ class Inventory:
             self._reported.add(key)
 
     def rotate(self, max_keys: int) -> list[BlockKey]:
-        """Return the next keys for which the caller should check that the node still stores their blocks.
+        """Return the next batch of block keys that the caller should check against the node's storage, to find missed evictions.
 
-        The result has up to ``max_keys`` keys that the directory does not know yet, and as many that it knows and that are not on
-        disk. They move to the back of their queues, so that repeated calls cycle through all such keys.
+        The batch has up to ``max_keys`` keys that are waiting to be reported to the directory. It also has up to ``max_keys``
+        reported keys, excluding those known to be on disk. Repeated calls cycle through all keys of both kinds.
         """
         found = []
         for keys in (self._unreported, self._reported.unmarked):

@@ -73,17 +73,20 @@ NOTHING = InventoryDigest(0, 0)
 
 
 def key_bits(key: BlockKey) -> int:
-    """Return the first 32 bits of a key, which are its contribution to an inventory digest."""
+    """Return the first 32 bits of a block key. A node's set of keys is checksummed by XORing these values."""
     return int.from_bytes(key[:4], "little")
 
 
 def split(tags: bytes) -> frozenset[bytes]:
-    """Split the concatenated IDs (tags) of nodes' block inventories into a set."""
+    """Split a byte string into its 4-byte IDs (tags), each of which identifies a node that stores the block."""
     return frozenset(_TAG.findall(tags))
 
 
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
-    """Return how many leading blocks of a prefix each node has, given the IDs of the inventories that contain each block."""
+    """Return how many leading blocks of a prefix each node stores, by the node's ID (tag).
+
+    ``holders`` has one set per block of the prefix, with the IDs of the nodes that store that block.
+    """
     found: dict[bytes, int] = {}
     remaining: frozenset[bytes] | None = None
     count = 0
@@ -111,7 +114,10 @@ def replicas(found: Iterable[tuple[NodeAddress, int]]) -> tuple[Replica, ...]:
 
 @dataclass(slots=True, eq=False)
 class _Inventory:
-    """One node's reported keys. ``keys`` is a dictionary used as a set."""
+    """The block keys that one node has reported as stored.
+
+    ``keys`` is a dictionary instead of a set, because the garbage collector skips dictionaries of plain bytes.
+    """
 
     address: NodeAddress
     tag: bytes
@@ -174,7 +180,7 @@ class Placements:
             self._invalidated.append(inventory)
 
     def give_back(self) -> None:
-        """Free one batch of the index entries that belong to invalidated inventories, such as those of departed nodes."""
+        """Free one batch of the stale (node, block) index entries that nodes leave behind when they depart or resync."""
         for _ in range(_RECLAIM_BATCH):
             while self._invalidated and not self._invalidated[-1].keys:
                 self._invalidated.pop()
@@ -205,7 +211,10 @@ class Placements:
         self._count += 1
 
     def _drop(self, inventory: _Inventory, key: BlockKey) -> None:
-        """Update the index and digest after ``key`` was removed from ``inventory``."""
+        """Remove a node from the holders of the block ``key``, and update the checksum of that node's keys.
+
+        The caller must already have removed ``key`` from ``inventory``, the node's set of keys.
+        """
         tags = self._holders[key]
         if tags == inventory.tag:
             del self._holders[key]

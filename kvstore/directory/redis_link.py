@@ -179,7 +179,8 @@ class RedisLink:
             try:
                 await self._run_once(fresh, [Script("redis.call('SET', KEYS[1], '', 'EX', 60)", keys)])
             except RedisError:
-                # Create a new client for the next check, because this one's password or certificates may be outdated.
+                # Discard the Redis client that checks for failovers, because it may have failed on an outdated password or
+                # certificate. The next check creates a new one.
                 self._checking_client = None
                 raise
             finally:

@@ -140,13 +140,11 @@ return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1
 """
 )
 # This script returns the epoch (an ID that changes when Redis loses its data), and then each requested node's announcement, or
-# nil if it is not listed.
+# nil if the node is not listed.
 #
-# Clients read a node again only when a Redis stream says that it has changed. Nodes of earlier kvferry releases do not write to
-# that stream, so the script _LIST_CHANGES does it for them whenever an announcement differs from its copy in the Redis hash
-# `copies`. It would miss a change from A to B and back between two comparisons, and a client that had read B would keep B. So if
-# this script returns something other than the copy, it overwrites the copy with "outdated", which makes the next comparison log a
-# change.
+# Nodes of earlier kvferry releases do not log changes to their announcements. The script _LIST_CHANGES detects those by comparing
+# each announcement with a saved copy, so it would miss a change from A to B and back. A client that had read B would then keep B
+# forever. To prevent that, this script marks the saved copy as "outdated" whenever it returns something different.
 _READ = (
     PRUNE
     + """

@@ -36,14 +36,18 @@ _BUCKETS_PER_CLEANUP = 128
 # The interval between scans for block entries whose node has left. The first node that reports after it does the scan.
 _CLEANING_MS = 5_000
 
-# This script applies a node's removed and stored block keys to one partition of the directory. ARGV[1] is the ID (tag) of the
-# node's key set, and ARGV[4] concatenates the keys, the removed ones first. KEYS[1] maps each tag to its digest. Each tag also
-# has a list of its keys, from which its entries are deleted after the node has left. KEYS[3] names the tags that have such a
-# list, so that the list can still be found if an earlier kvferry release, which ignores the lists, deletes the tag from KEYS[1].
-# KEYS[4] holds the start of this tag's key list. Two more KEYS follow for each block: the hash that maps it to its tags (bucket),
-# and the hash into which the key list overflows (shard). When out of memory, Redis rejects a script's first write if it may
-# allocate, but accepts every write after a deletion. The script therefore probes for memory with HSET if it has blocks to store,
-# and then runs HDEL so that it cannot fail halfway.
+# This script records which blocks a node has stored and removed, in one partition of the directory's key space.
+#
+# - ARGV[1] is the node's ID (tag), and ARGV[4] its concatenated block keys. The first ARGV[2] of them were removed.
+# - KEYS[1] maps each tag to the digest of that node's keys.
+# - KEYS[2] expires after ARGV[3] ms. Once per such interval, the script returns all tags, so that departed nodes can be found.
+# - KEYS[3] has the tags of the nodes with a key list, from which a node's entries are deleted after it leaves. It is separate
+#   from KEYS[1], because earlier kvferry releases remove a tag there without deleting its list.
+# - KEYS[4] holds the start of this node's key list.
+# - Two more KEYS follow per block: the hash that maps it to its nodes (bucket), and the key list's overflow hash (shard).
+#
+# When out of memory, Redis rejects a script's first write if it may allocate, but accepts every write after a deletion. The
+# script therefore probes for memory with HSET if it has blocks to store, and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
 local tag, removed, keys = ARGV[1], tonumber(ARGV[2]), ARGV[4]
 local digest = redis.call('HGET', KEYS[1], tag) or '0 0'
@@ -249,9 +253,10 @@ async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> N
 
 
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Yield the scripts that scan a partition and delete the block entries of ``void``, the IDs of key sets that have no node.
+    """Yield the Lua scripts that scan one partition of the directory and delete the block entries of departed or resynced nodes.
 
-    Run them one at a time, to keep Redis responsive.
+    ``void`` has the IDs (tags) under which those nodes reported their blocks. Run the scripts one at a time, to keep Redis
+    responsive.
     """
     names = [b"%b:%d" % (_HASH_TAGS[partition], bucket) for bucket in range(_BUCKETS)]
     for start in range(0, _BUCKETS, _BUCKETS_PER_CLEANUP):

@@ -27,7 +27,7 @@ from kvferry.layout import Layout
 T = TypeVar("T")
 
 UNKNOWN_WEIGHTS = "unknown"
-"""Replaces the digest that identifies a model's weights if that cannot be computed from a disk file's header.
+"""The placeholder for a model's digest, used when a disk file's header does not reveal which model its blocks belong to.
 
 That happens if the model's fingerprint in the header is invalid, or has long values that were shortened to hashes.
 """
@@ -84,7 +84,9 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
         if is_header(header):
             _sweep_format(header, parts, cutoffs, tally, is_whole=is_whole)
         else:
-            for files in parts:  # Files with a corrupt header are emptied, as they would be when a pool opens the directory.
+            # With a corrupt header, it is unknown whether the erase covers these blocks, so delete them all. A pool that opened
+            # the directory would discard them anyway.
+            for files in parts:
                 files.run(lambda path: os.truncate(path / "blocks", 0))
     return tally
 
@@ -161,7 +163,8 @@ def _find_weights(fields: Mapping[str, object]) -> str:
 def _find_slot_bytes(path: Path, header: bytes) -> int:
     try:
         return measure_slot(Layout.from_json(json.dumps(json.loads(header)["layout"])).block_bytes)
-    # The header has digests in place of long layout values, so derive the slot size from the files' sizes.
+    # The KV layout cannot be parsed if its long values were replaced by hashes to fit into the header. Divide the size of the
+    # block data by the number of index records instead.
     except (ValueError, TypeError):
         num_slots = ((path / "index").stat().st_size - DESCRIPTION_BYTES) // RECORD_BYTES
         return measure_slot(max(1, _measure_contents(path) // max(1, num_slots)))

@@ -148,7 +148,7 @@ class DiskFiles:
         return read_records(os.pread(self._index, size, DESCRIPTION_BYTES))
 
     def read_rows(self, first: int, count: int) -> tuple[Slots, Rows]:
-        """Return the valid records of up to ``count`` slots from ``first`` on."""
+        """Read up to ``count`` index records from slot ``first`` on. Return the valid ones as arrays of slot numbers and rows."""
         size = max(0, min(count, self.slots - first)) * RECORD_BYTES
         return parse_rows(os.pread(self._index, size, DESCRIPTION_BYTES + first * RECORD_BYTES), first)
 
@@ -157,7 +157,7 @@ class DiskFiles:
         return _checksum(memory, place * self.slot_bytes, self._block_bytes)
 
     def forget(self, records: Sequence[Record]) -> None:
-        """Erase these records from the index file."""
+        """Mark the disk slots of ``records`` as empty in the index file. The blocks' data is not overwritten."""
         for record in records:
             write_all(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
 
@@ -193,7 +193,10 @@ class DiskFiles:
             write_all(self._content, part.data, first * self.slot_bytes)
 
     def write_records(self, records: Sequence[Record]) -> None:
-        """Write the records of blocks whose contents are on disk. Fails if a file was deleted, as a restart would lose them."""
+        """Write the index records of blocks whose data has already been written to disk.
+
+        Raises OSError if one of the open cache files has been deleted, because the blocks would then not survive a restart.
+        """
         if not all(os.fstat(fd).st_nlink for fd in self._linked):
             raise OSError(errno.ENOENT, "the cache's files were deleted")
         for at, first, count in _coalesce(list(enumerate(records))):
@@ -221,7 +224,10 @@ class DiskFiles:
         _read_slots(self._content, memory, blocks, self.slot_bytes)
 
     def _prepare(self, header: bytes) -> None:
-        """Resize and preallocate the files. If the header matches, slots within the new size keep their blocks."""
+        """Resize and preallocate the disk cache's files, and write ``header``, which describes the model and KV layout.
+
+        Existing blocks are kept if they fit within the new size and were written for the same model and layout.
+        """
         stored = os.pread(self._index, DESCRIPTION_BYTES, 0)
         found = repair_header(stored)
         if why := described_differences(header, found):
@@ -233,10 +239,9 @@ class DiskFiles:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size = self.slots * self.slot_bytes
         index_size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
-        # Shrink the index file before the blocks file, and grow it afterwards. When another model needs the space, formats.py
-        # truncates these files, and computes the slot size as the size of the blocks file divided by the number of index records.
-        # With this order, a crash in between can only make that result too large, so the truncation never cuts off a block that
-        # should stay.
+        # Shrink the index file first and grow it last, so that even after a crash it has no more records than the blocks file has
+        # slots. formats.py infers the slot size from the two file sizes. Extra records would make it underestimate that size, and
+        # cut off valid blocks when it truncates the files.
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))
         _reserve(self._content, size)
         os.ftruncate(self._content, size)
@@ -245,9 +250,10 @@ class DiskFiles:
 
 
 def lock_for_sweep(directory: Path) -> int | None:
-    """Lock a disk directory for an erase.
+    """Lock a disk cache directory, so that erased blocks can be deleted from its files while no pool has them open.
 
-    Pools wait until the returned descriptor is closed. Returns None if a pool is using the directory. Raises OSError.
+    Returns a descriptor that holds the lock until it is closed. A pool that opens the directory meanwhile waits. Returns None if
+    a pool is already using the directory. Raises OSError.
     """
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     if _try_shared_lock(fd):
@@ -265,7 +271,7 @@ def _try_shared_lock(fd: int) -> bool:
 
 
 def measure_slot(block_bytes: int) -> int:
-    """Return the size of the slot that holds a block of ``block_bytes``."""
+    """Return the disk space of one block, which is ``block_bytes`` rounded up to the alignment that O_DIRECT requires."""
     return -(-block_bytes // _ALIGNMENT) * _ALIGNMENT
 
 
@@ -307,7 +313,8 @@ def _check_format(folder: Path) -> str | None:
     """Return the reason if the directory holds a disk tier in a newer format, otherwise None."""
     try:
         feature = find_newer_format(read_header(folder))
-    except OSError:  # Ignore a read error here, because it recurs when the index is opened for use.
+    except OSError:
+        # This function only checks the format version. An unreadable index file is reported later, when the disk tier opens it.
         return None
     return feature and f"it was written by a newer kvferry release and uses {feature}"
 

@@ -75,7 +75,8 @@ class FormatSpace:
         name = _PREFIX + hashlib.blake2b(make_header(description), digest_size=8).hexdigest()
         self.path = found or (directory / name if (directory / "index").exists() else directory)
         self.path.mkdir(mode=0o700, exist_ok=True)
-        # Make room for the current model's existing files, in case --disk-bytes has been lowered.
+        # If --disk-bytes has been lowered, the existing files may exceed it. Shrink other models' files first, so that the
+        # current model keeps as many of its blocks as possible.
         self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))
 
     @property

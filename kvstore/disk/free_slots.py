@@ -27,7 +27,7 @@ class FreeSlots:
         return bool(self._is_free[slot])
 
     def add(self, slot: int) -> None:
-        """Add a slot that is not in the set."""
+        """Mark a disk slot as free. It must not be free already."""
         self._is_free[slot] = 1
         self._has_free[slot >> _GROUP_SHIFT] = 1
         self._count += 1

@@ -61,12 +61,15 @@ def _has_valid_seal(header: bytes) -> bool:
 
 
 def _is_known(header: bytes) -> bool:
-    """Return whether this release could have written a header."""
+    """Return whether an index file's header is well-formed and uses only a format that this kvferry version understands."""
     return is_header(header) and find_newer_format(header) is None and bool(json.loads(header).get("version"))
 
 
 def _lacks_fields(header: bytes) -> bool:
-    """Return whether a header of version 1 lacks a required field. Newer releases only add fields to that version."""
+    """Return whether an index header lacks its format version, or has version 1 but lacks a required field.
+
+    Either indicates corruption, because newer kvferry releases may add fields to version 1 but never remove any.
+    """
     if not is_header(header):
         return False
     parts = json.loads(header)

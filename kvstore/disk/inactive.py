@@ -49,7 +49,7 @@ class InactiveFormat:
         return isinstance(key, bytes) and self._find(BlockKey(key)) is not None
 
     def count(self, keys: Sequence[BlockKey]) -> int:
-        """Return how many leading ``keys`` are in the snapshot."""
+        """Return the length of the longest prefix of ``keys`` whose blocks were on disk when this object read the index files."""
         return sum(1 for _ in takewhile(self._find, keys))
 
     def read(self, memory: Bytes, keys: Sequence[BlockKey]) -> int:

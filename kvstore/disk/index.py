@@ -104,7 +104,7 @@ class DiskIndex:
 
     @property
     def num_free(self) -> int:
-        """The number of blocks that can be placed without evicting any."""
+        """The number of empty disk slots, which can take new blocks without an eviction."""
         return len(self._free)
 
     @property
@@ -173,9 +173,9 @@ class DiskIndex:
         return self._victims.get_ranks(slots)
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return those of ``slots`` whose block is the first of its parent's several children.
+        """Return one of the disk ``slots`` for each point where stored prefixes branch.
 
-        That is one slot for each point where prefixes branch.
+        Where several blocks have the same parent block, the one that heads the parent's list of children represents them.
         """
         return self._children.select_forks(slots[has_parent(self.slots.rows[slots])])
 
@@ -195,7 +195,10 @@ class DiskIndex:
         return slot != NONE
 
     def release(self, key: BlockKey, class_: int) -> None:
-        """Record that a block was evicted from memory, with the reuse class that the pool's eviction policy gave it."""
+        """Tell the disk's eviction policy that a block has left host memory, so that it can decide how long to keep it on disk.
+
+        ``class_`` identifies the group of blocks with a similar history of use, from which the block's reuse is predicted.
+        """
         self._victims.release(key, self._find(key), class_)
 
     def keep(self, key: BlockKey, level: Keep) -> None:
@@ -213,13 +216,14 @@ class DiskIndex:
         """Allocate a disk slot for a new block, and return its index record.
 
         If the disk is full or the tenant is at its quota, another block is evicted. Raises SlotBusyError if that block is still
-        being written.
+        being written. Returns None in these cases:
 
-        Returns None if the block is already on disk, if only earlier blocks of its own prefix could be evicted, or if the tenant
-        is at its quota and the preceding block is not on disk. A prefix that exceeds the quota therefore keeps its first blocks.
+        - The block is already on disk.
+        - Making room would evict an earlier block of the same prefix.
+        - The tenant is at its quota and the preceding block is not on disk. An oversized prefix thus keeps its first blocks.
 
-        The record's timestamp is ``stamp``. Unless ``is_backdated`` is set, it is raised if needed to exceed those of all earlier
-        records.
+        ``stamp`` is the record's write time. It is raised if needed to keep write times increasing, unless ``is_backdated`` is
+        set.
         """
         # A disk record stores "no parent" as a key of zeros, so a parent with that key counts as none.
         parent = None if block.parent == _NO_PARENT else block.parent
@@ -256,7 +260,7 @@ class DiskIndex:
         return evicted
 
     def forget(self, key: BlockKey) -> Record | None:
-        """Free a block's slot and return its record, or None if it is not on disk."""
+        """Remove a block from the in-memory index and free its disk slot. Return its record, or None if it is not on disk."""
         if (slot := self._find(key)) == NONE:
             return None
         self._free_slot(slot)
@@ -328,7 +332,7 @@ class DiskIndex:
             self._victims.add_leaf(record.slot, record.tenant)
 
     def _remove(self, slot: int) -> Record:
-        """Remove and return a record. The caller must reuse or free its slot."""
+        """Remove the block in a disk slot from the index, and return its record. The caller must reuse or free the slot."""
         record = self.slots.read(slot)
         self.slots.remove(record)
         self.reported.unmark(record)

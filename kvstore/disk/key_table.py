@@ -1,4 +1,7 @@
-"""Hash tables of slot numbers. They store no keys, but read them from the records, and so take 8 bytes per slot."""
+"""Hash tables that map block keys to disk slot numbers.
+
+They take only 8 bytes per slot, because they store no keys: a lookup compares its key with the one in the slot's index record.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ MAX_SLOTS = 1_000_000_000
 """The maximum number of disk slots. A hash table has two positions per slot, and a position must fit in 31 bits."""
 
 NONE = -1
-"""Stands for a missing slot."""
+"""The sentinel that stands for "no disk slot", as when a lookup does not find its key."""
 
 
 class KeyTable:
@@ -40,11 +43,11 @@ class KeyTable:
         self._cells = self._array.data
 
     def find(self, key: bytes) -> int:
-        """Return the slot of ``key``, or NONE."""
+        """Return the disk slot that a block key maps to, or the sentinel NONE if the key is not in the table."""
         return self._probe(key)[1]
 
     def put(self, key: bytes, slot: int) -> int:
-        """Map ``key`` to ``slot``, and return the slot that it had, or NONE."""
+        """Map a block key to a disk slot. Return the key's previous slot, or the sentinel NONE if the key is new."""
         position, before = self._probe(key)
         self._cells[position] = slot + 1
         return before
@@ -108,7 +111,10 @@ class KeyTable:
         return np.subtract(self._array[positions], 1, dtype=np.int64)
 
     def replace_at(self, positions: Slots, slots: Slots) -> None:
-        """Point existing table entries at other disk slots that hold the same keys."""
+        """Overwrite the hash table entries at ``positions`` with the disk ``slots``.
+
+        Each new slot must hold the same block key as the slot that it replaces, so that lookups still find the entry.
+        """
         self._array[positions] = slots + 1
 
     def list_slots(self) -> Slots:
@@ -149,7 +155,8 @@ class Children:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._first = KeyTable(rows, PARENT)
-        # Each slot's next and previous sibling. A first child has no previous one, and stores minus the number of children there.
+        # Blocks with the same parent form a doubly linked list, and these arrays hold each disk slot's next and previous link.
+        # The head of a list needs no previous link, so that field holds the list's length, negated.
         self._links = np.empty(len(rows), np.int32), np.empty(len(rows), np.int32)
         self._next, self._previous = (links.data for links in self._links)
 
@@ -158,7 +165,7 @@ class Children:
         return 0 if first == NONE else -self._previous[first]
 
     def iterate(self, parent: bytes) -> Iterator[int]:
-        """Yield the children's slots. None may be added or removed meanwhile."""
+        """Yield the disk slots of the blocks that directly follow ``parent``. Do not add or remove children while iterating."""
         slot = self._first.find(parent)
         while slot != NONE:
             yield slot
@@ -225,7 +232,10 @@ class Children:
         return slots[np.flatnonzero(self._first.find_all(rows[slots, KEY : KEY + 2]) == NONE)]
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return those of the disk ``slots`` whose block is the first of several siblings. Every block must have a parent."""
+        """Return one of the disk ``slots`` for each parent block that has several children: that of the first child in its list.
+
+        ``slots`` must contain only blocks that have a parent key.
+        """
         return slots[self._links[1][slots] < -1]
 
 

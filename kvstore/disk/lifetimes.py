@@ -24,7 +24,7 @@ _MAX_RATE = 1 / 8
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
-# The model that predicts block reuse is refitted this many times while enough blocks to fill the disk are evicted from memory.
+# How often the model that predicts block reuse is refitted: this many times per disk's worth of blocks evicted from memory.
 _FITS_PER_DISK = 8
 # At least this many sampled blocks must be evicted from memory between two fits of the model that predicts their reuse.
 _MIN_FIT_INTERVAL = 128
@@ -55,8 +55,8 @@ class Lifetimes:
         self._window = min(max(_WINDOW_DISKS * self._room, _MIN_WINDOW), _MAX_WINDOW)
         self._model = ReuseModel(class_shape, self._window)
         self._seconds_per_use = _MODEL_SECONDS_PER_DISK / num_slots
-        # For each sampled key that was evicted from memory, the ID of that event in the reuse model and its time. A later reuse
-        # of the key is credited to that event.
+        # Maps each sampled block that was evicted from memory to (observation ID, eviction time). If the block is used again, the
+        # reuse model is told how long that took.
         self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()
         self._lifetimes = [0] * math.prod(class_shape)
 

@@ -38,4 +38,6 @@ def prepare_changes(files: StripedFiles, index: DiskIndex) -> None:
         index.add_slots(slots)
     while evicted := index.keep_to_quotas(_MAX_ERASED):
         files.forget(evicted)
-    files.sync()  # Sync the index, because an earlier sidecar's deletions may still be only in the page cache.
+    # A previous sidecar process may have deleted index records without an fsync. Sync now, so that a power failure cannot bring
+    # those blocks back.
+    files.sync()

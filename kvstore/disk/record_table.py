@@ -1,4 +1,4 @@
-"""The records of a disk tier, by slot and by key, in 65 bytes per slot."""
+"""The in-memory table of a disk tier's index records, with lookup by slot or block key. It takes 65 bytes per slot."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ class RecordTable(Sequence[Record | None]):
         return None if slot == NONE else self.read(slot)
 
     def read(self, slot: int) -> Record:
-        """Return the record of a slot that has one."""
+        """Return the index record of the block in a disk slot. The slot must be occupied."""
         return Record.unpack(slot, self._bytes, slot * ROW_BYTES)
 
     def read_key(self, slot: int) -> BlockKey:
         return BlockKey(bytes(self._bytes[slot * ROW_BYTES : slot * ROW_BYTES + KEY_BYTES]))
 
     def add(self, record: Record) -> None:
-        """Put a record with a new key into an empty slot."""
+        """Add a block's index record. Its disk slot must be empty, and its key must not be in the table yet."""
         record.pack_into(self._bytes, record.slot * ROW_BYTES)
         self._keys.put(record.key, record.slot)
         self._is_used[record.slot] = True
@@ -113,7 +113,7 @@ class RecordTable(Sequence[Record | None]):
         return slots[~self._is_used[slots]]
 
     def check_invariants(self) -> None:
-        """Raise AssertionError unless the keys lead to exactly the slots that have a record."""
+        """Raise AssertionError unless the hash table maps each record's key to that record's slot, and has no other entries."""
         slots = self.list_used(0, len(self)).tolist()
         found = [self.find(self.read_key(slot)) for slot in slots]
         if not slots == found == sorted(self._keys.list_slots().tolist()) or len(slots) != self.num_records:

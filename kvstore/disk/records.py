@@ -47,7 +47,7 @@ NO_TENANT = 0
 """Tenant ID of blocks without a namespace, and of records that predate tenant IDs."""
 
 
-# Records are immutable, but not frozen: that would triple the cost of reading one.
+# Do not modify a Record. The dataclass omits frozen=True only because that would triple the cost of reading one.
 @dataclass(slots=True, unsafe_hash=True)
 class Record:
     """Metadata of one stored block.
@@ -78,7 +78,7 @@ class Record:
 
     @staticmethod
     def unpack(slot: int, buffer: bytes | memoryview, offset: int = 0) -> Record:
-        """Read a record without verifying it."""
+        """Deserialize the index record at ``offset`` in ``buffer``, without verifying its checksum."""
         key, parent, checksum, turn, tenant = _CONTENT.unpack_from(buffer, offset)
         return Record(slot, key, None if parent == _NO_PARENT else parent, checksum, turn, tenant)
 

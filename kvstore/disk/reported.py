@@ -1,4 +1,4 @@
-"""The keys that a node has reported to the directory, in one byte for each that is on disk."""
+"""Tracks the block keys that a node has reported to the cluster directory. A key whose block is on disk costs only one byte."""
 
 from __future__ import annotations
 
@@ -37,7 +37,11 @@ class ReportedKeys:
         return key in self.unmarked or bool(self._num_marked and (slot := self._table.find(key)) != NONE and self._marks[slot])
 
     def add(self, key: BlockKey) -> None:
-        """Add a key to the set. If it is added again once its block is on disk, a one-byte flag replaces the copy of the key."""
+        """Record that a block key has been reported to the cluster directory.
+
+        To save memory, a key whose block is on disk is recorded as a one-byte flag on its disk slot. If the block reaches the
+        disk later, call this again to get that saving.
+        """
         if not len(self._marks) or (slot := self._table.find(key)) == NONE:
             self.unmarked.put(key)
         elif not self._marks[slot]:

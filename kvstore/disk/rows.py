@@ -59,7 +59,10 @@ _AVALANCHE, _LOW_HALF, _HALF_BITS, _FIRST_SHIFT = map(np.uint64, (0x165667919E37
 
 
 def parse_rows(data: bytes, first: int = 0) -> tuple[Slots, Rows]:
-    """Return the slots and rows of the valid records in ``data``, which starts at slot ``first``."""
+    """Parse ``data``, a part of the index file that starts at disk slot ``first``, and skip empty and corrupt records.
+
+    Returns two arrays: the slot numbers, and one row of 64-bit words per record.
+    """
     words = np.frombuffer(data, np.uint64, len(data) // RECORD_BYTES * (ROW_WORDS + 1)).reshape(-1, ROW_WORDS + 1)
     rows = words[:, :ROW_WORDS]
     seals = words[:, ROW_WORDS]
@@ -97,7 +100,7 @@ def list_keys(rows: Rows, column: int = KEY) -> list[BlockKey]:
 
 
 def _multiply_high(left: Rows, right: Rows) -> Rows:
-    """Return the upper halves of the 128-bit products."""
+    """Multiply two uint64 arrays element by element, and return the upper 64 bits of each 128-bit product."""
     left_low = left & _LOW_HALF
     left_high = left >> _HALF_BITS
     right_low = right & _LOW_HALF

@@ -1,4 +1,4 @@
-"""Priority queues of slots, in 9 bytes per slot."""
+"""Priority queues that order the disk tier's slots for eviction. They take 9 bytes of memory per slot."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class SlotQueues:
         self._minima = np.full((num_queues + 1, (num_slots >> self._shift) + 1), _NO_RANK)
         self._minima_views = [minima.data for minima in self._minima]
         self._recent: list[list[int]] = [[] for _ in self._minima]
-        # Caches the disk slot that each queue would evict first, as a list of one slot or none. Recently pushed slots are not
-        # considered, because they are kept separately in _recent.
+        # Caches each queue's lowest-priority disk slot as [slot], or [] if it has none. The few slots that were pushed last are
+        # excluded: they wait in _recent, and find_first() compares them with the cached slot.
         self._firsts: dict[int, list[int]] = {}
         self.ranks = self._ranks.data
         self.queues = self._queues.data
@@ -52,7 +52,7 @@ class SlotQueues:
         np.minimum.at(self._minima[queue], slots >> self._shift, self._ranks[slots])
 
     def push(self, slot: int, queue: int) -> None:
-        """Put a slot that is in no other queue into ``queue``."""
+        """Add a disk slot to the eviction queue numbered ``queue``. The slot must not be in a different queue."""
         if self.queues[slot] == queue:
             return
         self.queues[slot] = queue
@@ -85,7 +85,7 @@ class SlotQueues:
             self.push(slot, queue)
 
     def find_first(self, queues: Iterable[int]) -> int | None:
-        """Return the slot with the lowest rank in ``queues``, or None if they are empty."""
+        """Return the disk slot to evict first, which has the lowest priority in ``queues``, or None if they are all empty."""
         candidates = []
         for queue in queues:
             if queue not in self._firsts:

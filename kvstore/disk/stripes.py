@@ -115,11 +115,11 @@ class StripedFiles:
         return any(files.slots < self._slots_each for files in self._files)
 
     def list_allocated(self) -> list[int]:
-        """Return the slots that exist in the files."""
+        """Return the numbers of all block slots, used or empty, for which the disk files have allocated space so far."""
         return [slot for slots in self.scan_allocated() for slot in slots.tolist()]
 
     def scan_allocated(self) -> Iterator[Slots]:
-        """Yield the slots that exist in the files, in chunks."""
+        """Yield, in chunks, the numbers of all block slots for which the disk files have allocated space so far."""
         for number, files in enumerate(self._files):
             for first in range(0, files.slots, CHUNK_SLOTS):
                 yield self._join(number, np.arange(first, min(first + CHUNK_SLOTS, files.slots)))

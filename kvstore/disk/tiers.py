@@ -42,7 +42,7 @@ class Tiers:
         self.disk = disk
         self.is_listing = True
         self.pool = pool
-        self._position = -1  # Position in the disk's journal.
+        self._position = -1  # The position of the next unread event in the disk's change log.
         # Yields the keys of blocks that were already on disk, in batches. The disk's change log (journal) covers only later
         # writes.
         self._listing: Iterator[list[BlockKey]] = iter(())
@@ -57,7 +57,7 @@ class Tiers:
 
     @property
     def position(self) -> int:
-        """The pool's current journal position."""
+        """The position that the next event will have in the memory pool's log of stored and evicted blocks."""
         return self.pool.position
 
     @property

@@ -36,9 +36,9 @@ class Gdsf(Policy):
         # A heap of (priority, sequence number, block). Eviction skips an entry whose number is no longer the block's current one.
         self._heap: list[tuple[float, int, Block]] = []
         self._clock = 0.0
-        # For each parent key, the highest priority among its children. When the parent becomes evictable, it gets at least that
-        # priority, so that it is not evicted before them. Every new priority exceeds GDSF's aging clock anyway, so entries below
-        # the clock are pruned.
+        # Maps a block's key to the highest priority among its children. When the block becomes evictable, it gets at least that
+        # priority, so that it is not evicted before them. Entries below GDSF's aging clock have no effect, because every new
+        # priority exceeds the clock, and are pruned.
         self._child_priority: dict[BlockKey | None, float] = {}
         self._prune_threshold = 64
 

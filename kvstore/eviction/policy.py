@@ -81,9 +81,10 @@ class Policy(ABC):
         return 0
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        """Return the two inputs of each block's eviction score: its class (group with similar past use) and its last use.
+        """Return the blocks' classes and times of last use, from which :meth:`estimate_values` computes eviction scores.
 
-        By default, all blocks are in class 0, and the last use is a sequence number instead of a time.
+        A class groups blocks with similar past use. This default implementation puts all blocks in class 0, and returns sequence
+        numbers in place of times.
         """
         return [0] * len(blocks), [block.let_go for block in blocks]
 
@@ -103,7 +104,8 @@ class Policy(ABC):
         """Return the next time at which a block expires, or None."""
         return None
 
-    # The following methods are only for the built-in policies, whose queues are in the native core.
+    # Custom policies can ignore the following methods. The built-in ones use them to keep their queues in kvferry's C++
+    # extension.
 
     def delegate(self, table: Table) -> None:
         """Hand this policy's eviction queues over to ``table``, the C++ extension's table of blocks, which must be empty.

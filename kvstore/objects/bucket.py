@@ -103,7 +103,7 @@ class Bucket:
             self._straggler.cancel()
 
     def works(self, *asks: BucketOperation) -> bool:
-        """Return whether none of these operations is in a cooldown after a failure."""
+        """Return whether all of these operations may be tried now, which is false while any is backing off after a failure."""
         return all(self._cooldowns[operation].ends_at <= self._clock.now() for operation in asks)
 
     async def has(self, name: str) -> bool:
@@ -243,8 +243,8 @@ class Bucket:
             raise
         except TimeoutError:
             late = DeadlineExceededError(f"request to object store {self._url} timed out", where=Where(elapsed=seconds))
-            # A timeout does not cause a backoff if the object store has served other requests meanwhile or the limit was very
-            # short, because it then does not show that the store is down.
+            # Back off only if the timeout suggests that the object store is down. It does not if the store has answered another
+            # request meanwhile, or if this request's timeout was unusually short.
             slow = self._last_response_at > started_at or seconds < _METADATA_SECONDS
             raise (late if slow else self._record_failure(operation, late, started_at)) from None
         except (BaseError, OSError, ValueError) as error:
@@ -254,9 +254,10 @@ class Bucket:
         return result
 
     async def _outlive_caller(self, call: Awaitable[T]) -> T:
-        """Await a request, but let it finish if the caller is cancelled, so that an access token that it is fetching is kept.
+        """Await an object-store request, and leave it running in the background if the caller is cancelled.
 
-        Only one request at a time is left running.
+        The request may be fetching an access token, which later requests can use if it finishes. Only one request at a time is
+        left running.
         """
         request = asyncio.ensure_future(call)
         request.add_done_callback(lambda _: request.cancelled() or request.exception())

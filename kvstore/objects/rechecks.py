@@ -30,11 +30,10 @@ class Rechecks:
             self._waiting.update(dict.fromkeys(ends))
 
     def record_upload(self) -> None:
-        """Let one more check that an object still exists pass the rate limit, because an object was uploaded.
+        """Add one token to the rate limiter for checks that objects still exist. Call this after each upload.
 
-        Checks that uploaded objects still exist are rate-limited, and an object that is found missing is uploaded again. Because
-        that upload pays for the next check, a long prefix whose objects have all expired is repaired as fast as it can be
-        uploaded.
+        An object that a check finds missing is uploaded again, which thus allows the next check. So the rate limit does not slow
+        the repair of a long prefix whose objects have all expired.
         """
         self._allowance += 1
 

@@ -97,18 +97,19 @@ def count_blocks(object_bytes: int, block_bytes: int) -> int:
 
 
 def locate_extras(folder: str, page: BlockKey) -> str:
-    """Return the subfolder for the additional objects that end at the block ``page``.
+    """Return the bucket subfolder for the auxiliary objects whose last block has the key ``page``.
 
-    Those are objects with fewer than RUN_BLOCKS blocks, and objects of the pools that SGLang's HiCache keeps beside its main KV
-    pool.
+    These are partly filled objects (fewer than RUN_BLOCKS blocks), and those with data that SGLang's HiCache keeps outside its
+    main KV pool.
     """
     return f"{folder}/{get_page_id(page).hex()}"
 
 
 def build_trailer(run: Run, memory: Bytes, origin: Origin = UNKNOWN_ORIGIN) -> bytes:
-    """Return the object's trailer of checksum records. ``memory`` holds the run's blocks back to back.
+    """Build the trailer that ends an uploaded object: one record per block, with its key, checksum, tenant and timestamp.
 
-    Empty records pad it to TRAILER_BYTES, so that an erase can find it without knowing the size of a block.
+    ``memory`` holds the blocks of ``run`` back to back. The trailer is padded to a fixed TRAILER_BYTES, so that it can be read
+    from the object's end without knowing the block size, as is needed to erase a tenant's data.
     """
     contents = np.split(memory, len(run))
     records = b"".join(

@@ -67,11 +67,11 @@ class BucketSearch:
         return max(found, default=None)
 
     async def find_tail(self, boundary: BlockKey, num_blocks: int) -> list[str]:
-        """Return the names of the objects with a hybrid model's window or state for the prefix that ends at ``boundary``.
+        """Return the names of the objects that hold a hybrid model's sliding-window KV or recurrent state, in token order.
 
-        They are in token order. The list is empty if the objects are too few to hold ``num_blocks`` blocks. They can hold more
-        blocks than that, because vLLM also stores the window or state of the previous position at which the model can resume, and
-        both are uploaded together.
+        ``boundary`` is the last block key of the prefix that this data belongs to. The result is empty if too few objects exist
+        to hold ``num_blocks`` blocks. The objects may hold more, because vLLM's previous checkpoint of the window or state is
+        uploaded with them.
         """
         min_runs = -(-num_blocks // RUN_BLOCKS)
         num_runs = min_runs - 1
@@ -82,9 +82,10 @@ class BucketSearch:
         return [name_tail_run(self._folder, boundary, index) for index in reversed(range(num_runs))]
 
     async def list_dependents(self, key: BlockKey) -> list[ObjectInfo]:
-        """Return the extra objects that end at the block ``key``: a partly filled one, and hybrid models' windows and states.
+        """List the auxiliary objects of the prefix that ends at the block ``key``.
 
-        This uses the long timeout of background work.
+        They hold the prefix's last blocks if those do not fill a whole object, and a hybrid model's sliding-window KV or
+        recurrent state. No inference request waits for this call, so it uses a long timeout.
         """
         found: list[ObjectInfo] = []
         if self.has_batches:

@@ -102,8 +102,8 @@ class BucketSweep:
         # bound is before an erase of all tenants, the object can be deleted unread. Otherwise the timestamp inside the object
         # decides, but is capped at this bound, so that an object does not escape an erase because its uploader's clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        # The erase reports how many blocks it deleted. An object whose name has no dot holds exactly RUN_BLOCKS blocks, so it may
-        # be deleted unread. Any other may hold fewer, so the records at its end must first be downloaded and counted.
+        # Deleted blocks must be counted for the erase's report. A full object has RUN_BLOCKS blocks, and so needs no download.
+        # Objects that may have fewer are named with a dotted suffix, and their trailers must be downloaded to count the blocks.
         is_full_run = "." not in found.name
         if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)

@@ -20,7 +20,7 @@ class UploadWindow:
         self._max_size = min(_MAX_UPLOADS, _MAX_BYTES // object_bytes)
 
     def record_success(self, seconds: float) -> None:
-        """Grow the window after a fast upload, and shrink it after a slow one."""
+        """Allow one more concurrent upload if this one took less than _TARGET_SECONDS, and otherwise one fewer, within bounds."""
         self.size = max(MIN_UPLOADS, min(self._max_size, self.size + (1 if seconds < _TARGET_SECONDS else -1)))
 
     def record_failure(self) -> None:

@@ -82,7 +82,7 @@ class ChangeLog:
 
     @property
     def start(self) -> int:
-        """The position of the oldest change."""
+        """The log position of the oldest put or delete that the ring buffer has not overwritten."""
         return max(1, self.end - self.capacity)
 
     @property

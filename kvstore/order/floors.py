@@ -1,6 +1,6 @@
-"""Records erases.
+"""Records erases, which are bulk deletions of a scope such as a tenant or a model. Pure (no I/O).
 
-A *floor* has a scope and a timestamp, and data stored in that scope before then counts as erased. Pure (no I/O).
+The record of an erase is called a *floor*. It has a timestamp, and data stored in its scope before then must not be served.
 """
 
 from __future__ import annotations
@@ -53,9 +53,10 @@ class Floor:
         return dict(KEPT.iter_unpack(self.kept))
 
     def get_stamp(self, head: BlockKey) -> int:
-        """Return the timestamp before which copies of the client value with the key ``head`` count as erased.
+        """Return the timestamp before which stored copies of a client's value count as erased. ``head`` is the value's key.
 
-        That is the time of this erase, unless the value was exempted from it.
+        This is normally the time of this erase. If the erase exempted the value, it is the time of the latest earlier erase that
+        covered it.
         """
         return self.kept_heads.get(head, self.stamp)
 
@@ -97,9 +98,10 @@ class Floors:
         return self._cutoffs.get(scope, 0)
 
     def add(self, floor: Floor, cutoff: int = 0) -> bool:
-        """Merge an erase record, and return whether that changed anything.
+        """Add ``floor``, the record of an erase of a scope such as a tenant, and return whether it has any new information.
 
-        If it is the scope's latest erase, this sidecar's own copies from before the timestamp ``cutoff`` count as erased.
+        If it is the scope's newest erase, this sidecar's copies from before ``cutoff`` also count as erased. Pass a ``cutoff`` if
+        the sidecar learned of the erase late, and may have copied erased blocks between its tiers in the meantime.
         """
         scope = floor.scope
         known = self._floors.get(scope)
@@ -117,10 +119,10 @@ class Floors:
         return True
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
-        """Return the erase records that cover a block.
+        """Return the records of the erases that apply to a block of ``tenant`` and of the model with the digest ``weights``.
 
-        Pass the block's key as ``root`` if it has no parent. It may then be the first block of a client's value, which a
-        ``remove_all`` can cover too.
+        If the block has no parent, pass its key as ``root``. Such a block may start a byte string that a client has stored (a
+        value), and bulk deletions of values are matched by that key.
         """
         found: list[Floor] = []
         if self._by_owner:
@@ -131,7 +133,10 @@ class Floors:
         return found
 
     def find_stamp(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
-        """Return the timestamp before which any sidecar's copy of a block counts as erased, or 0."""
+        """Return the timestamp of the latest erase that applies to a block of this model and tenant, or 0 if there is none.
+
+        Copies of the block that any sidecar stored before that time must not be served.
+        """
         stamp = 0
         for floor in self.select(weights, tenant, root):
             stamp = max(stamp, floor.get_stamp(root) if root else floor.stamp)

@@ -8,7 +8,8 @@ from __future__ import annotations
 from kvferry.clock import Clock
 
 SECOND = 10**9
-# Every real timestamp is above this, and the sequence numbers in earlier releases' disk records are below it.
+# A lower bound on real timestamps. It distinguishes them from the small counters that earlier kvferry releases wrote into the
+# same field of a disk record.
 MIN_STAMP = 1 << 50
 # This placeholder timestamp is given to a client's value that arrives from a peer without one, because an earlier kvferry release
 # stored it. It is older than every real timestamp.

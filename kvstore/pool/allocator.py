@@ -51,9 +51,9 @@ _EXTRA_EVICTION_FRACTION = 1 / 256
 # The limit on blocks that an allocation evicts beyond its need, which bounds its time in a large pool.
 _MAX_EXTRA_EVICTIONS = 1024
 
-# A new block is protected from eviction until this fraction of the pool's blocks has been evicted since, which gives the disk or
-# object tier time to copy it. A write-back disk tier copies a block only after a number of newer ones have been stored. The
-# protection then lasts for that number of evictions, plus this fraction of the rest of the pool.
+# A new block is protected from eviction until this fraction of the pool has been evicted, which gives the disk or object tier
+# time to copy it. If a write-back disk tier delays each copy until N newer blocks are stored, the protection lasts for N +
+# fraction * (pool size - N) evictions.
 _COPY_WINDOW_FRACTION = 1 / 4
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
@@ -67,10 +67,11 @@ class BlockPool:
         """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
         self._size = blocks
         self._holds: dict[OwnerId, Hold] = {}
-        # The blocks that the engine allocated itself and that an owner has claimed, as (blocks, deadline, start time, bit mask)
-        # by owner. They are entered in the block table only on demand, because most claims end before anything reads the table.
+        # Maps each owner to the blocks that it has reserved with claim(), as (block IDs, deadline, start time, bit mask of the
+        # IDs). To save time, the per-block state is updated only when something reads it, because most of these reservations end
+        # before that.
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
-        # A bit mask of the engine-allocated blocks that are in use but have not been entered in the block table yet.
+        # Bit i is set if claim() has reserved block i, but the per-block state, which is updated lazily, does not show that yet.
         self._claimed = 0
         self._spare = min(int(blocks * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
         self.policy = S3Fifo(blocks) if policy is None else policy
@@ -80,7 +81,9 @@ class BlockPool:
         self._table.set_quotas(Quotas(quotas))
         self.predictor = self._table.predictor
         self._deadlines: Deadlines[OwnerId] = Deadlines()
-        self._now = 0.0  # The latest time seen, for methods such as release() that take none.
+        # The latest time that a caller has passed in. Methods without a time argument, such as release(), use it as the current
+        # time.
+        self._now = 0.0
 
     def counts(self) -> PoolCounts:
         """Return the number of blocks in each state. O(1)."""
@@ -170,7 +173,7 @@ class BlockPool:
         return hold is not None and hold.state is HoldState.QUARANTINE
 
     def holdings(self, now: float) -> tuple[Holding, ...]:
-        """Return each owner's blocks, with the age and remaining time of its hold. O(held blocks)."""
+        """Return each owner's blocks, with how long it has held them and the time until its deadline. O(held blocks)."""
         self._record_claims()
         return tuple(
             Holding(
@@ -295,7 +298,10 @@ class BlockPool:
         return self._table.count_prefix(tuple(keys))
 
     def join_keys(self, keys: Sequence[BlockKey]) -> bytes:
-        """Concatenate 16-byte block keys. This is fastest for the latest lookup's keys, which the native core still has."""
+        """Concatenate 16-byte block keys into one byte string.
+
+        This is fastest for the keys of the most recent prefix lookup, because the C++ extension has cached those.
+        """
         return self._table.join_keys(tuple(keys))
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
@@ -319,7 +325,10 @@ class BlockPool:
             self.policy.count_miss(chain, num_found)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
-        """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""
+        """Set a new deadline at which ``owner``, such as a transfer, loses its blocks.
+
+        Raises ProtocolError if the owner has no blocks, or holds them without a deadline.
+        """
         self._step(owner, HoldEvent.RENEWED)
         self._deadlines.set(owner, deadline)
 
@@ -333,7 +342,10 @@ class BlockPool:
         return self._holds.get(owner, _NO_HOLD).retention_seconds
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
-        """Append ``blocks`` new blocks to the owner's hold and return them. Raises OutOfBlocksError or ProtocolError."""
+        """Allocate ``blocks`` more blocks to an existing owner, such as a request, and return their IDs.
+
+        Raises OutOfBlocksError if too few are free, and ProtocolError if the count or the owner is invalid.
+        """
         hold = self._step(owner, HoldEvent.USED)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} more blocks", why="an extension needs at least one block")
@@ -438,7 +450,7 @@ class BlockPool:
         return tuple(removed)
 
     def next_deadline(self) -> float | None:
-        """Return the next time at which a hold or cached block expires, or None."""
+        """Return the earliest time at which an owner's block reservation or a cached block expires, or None if nothing does."""
         self._record_claims()
         due = self._deadlines.first()
         return min((time for time in (due and due[1], self._table.next_expiry()) if time is not None), default=None)
@@ -474,10 +486,10 @@ class BlockPool:
         return self._table.evict(keys, why)
 
     def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
-        """Remove ``keys`` and their descendants from the cache if only the quarantined ``owners`` hold them. Return the count.
+        """Remove ``keys`` and their descendants from the prefix cache without freeing the blocks, and return how many.
 
-        The blocks stay reserved because a peer may still access them, but lookups no longer find them. Hard-pinned blocks are
-        skipped.
+        ``owners`` are transfers or requests that have ended, but whose blocks stay reserved because a peer may still access them.
+        Only blocks that these owners alone hold are removed. Hard-pinned blocks are skipped.
         """
         holds = {self._holds[owner]: self._holds[owner].index_blocks() for owner in owners}
         found = [
@@ -600,8 +612,9 @@ class BlockPool:
             )
 
     def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
-        """Return the state in which a new owner holds its blocks: TIMED with a deadline, and BOUND to the worker without one.
+        """Return the ``HoldState`` for an owner, such as a request, that is about to acquire blocks.
 
+        It is TIMED if they expire at ``deadline``, and BOUND if they can be held for as long as the engine's worker is attached.
         Raises ProtocolError if the owner already holds blocks.
         """
         self._record_claims()
@@ -609,7 +622,10 @@ class BlockPool:
         return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
 
     def _step(self, owner: OwnerId, event: HoldEvent) -> Hold:
-        """Apply ``event`` to the owner's hold and return the hold. Raises if the transition is invalid."""
+        """Advance the state machine of the owner's block reservation (``Hold``) by ``event``, and return the reservation.
+
+        Raises ProtocolError or InternalError if the event is not allowed in the current state.
+        """
         self._record_claims()
         hold = self._holds.get(owner, _NO_HOLD)
         hold.state = follow(owner, hold.state, event)
@@ -670,7 +686,7 @@ class BlockPool:
         return 0 <= block < self._size and self._table.are_empty((block,)) and not self._claimed >> block & 1
 
     def _record_claims(self) -> None:
-        """Enter the engine-allocated blocks that owners have claimed into the block table, which is done lazily to save time."""
+        """Apply the pending reservations from :meth:`claim`, which skips updating the per-block state to save time."""
         if not self._claims:
             return
         claims = self._claims

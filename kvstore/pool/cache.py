@@ -28,7 +28,8 @@ MAX_PREFIXES = 256
 _MAX_USES = 3
 # Hard pins may cover this fraction of the pool. The remainder can still serve requests, at lower concurrency.
 _MAX_HARD_PIN_FRACTION = 0.5
-_FREE = BlockState.FREE  # Hot loops use this alias, because looking up an enum member costs as much as the rest of an iteration.
+# Hot loops use this module-level alias of an enum member, because looking it up on its class would double an iteration's cost.
+_FREE = BlockState.FREE
 
 
 class Cache:
@@ -74,7 +75,7 @@ class Cache:
 
     @property
     def num_protected(self) -> int:
-        """Number of cached blocks that are pinned or retained."""
+        """Number of cached blocks that are protected from eviction, by a pin or because a request asked to keep them."""
         return len(self) - len(self._policy)
 
     def get(self, key: BlockKey) -> Block | None:
@@ -90,16 +91,16 @@ class Cache:
         return self._prefixes.find(keys, self._journal.position)
 
     def store(self, block: Block, key: BlockKey, parent: BlockKey | None, place: int) -> None:
-        """Store a held block under ``key``, unless another block has that key.
+        """Publish a block in the prefix cache under ``key``, unless another block has that key.
 
-        ``place`` is its index among its owner's blocks.
+        The block must still be held by an owner, such as a request. ``place`` is its index in that owner's block list.
         """
         self.tree.add([(block, key, parent, place)])
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
-        """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``.
+        """Take blocks out of the eviction queues because a request is acquiring them. If ``counts`` is true, count a hit on each.
 
-        Call this before marking them as held, because only blocks that are still FREE are taken out of the eviction queues.
+        Call this before changing the blocks' state, because only blocks whose state is still FREE are dequeued.
         """
         self.dequeue([block for block in blocks if block.state is _FREE])
         if counts:
@@ -141,11 +142,11 @@ class Cache:
             self.store(copy, key, hold.parent(place), place)
 
     def use_copied(self, copy: Block, hold: Hold, place: int, let_go: dict[Block, None]) -> None:
-        """Count a cache hit on the stored block that has the same key as ``copy``, a duplicate that its owner is releasing.
+        """Credit a cache hit to the original of ``copy``, a duplicate block that a request is releasing.
 
-        Duplicates arise when two requests compute the same block. If no owner holds the stored block, it is added to ``let_go``,
-        the blocks that the caller will queue for eviction again. No hit is counted if ``copy`` has itself become the stored
-        block.
+        When two requests compute the same block, the prefix cache keeps only the first, the original. If the original is not in
+        use, this takes it out of the eviction queues and adds it to ``let_go``, for the caller to requeue as recently used. No
+        hit is counted if ``copy`` has since replaced the original in the cache.
         """
         keys = hold.keys
         key = keys[place]
@@ -161,9 +162,8 @@ class Cache:
             block.uses = max(block.uses, self._stored[child].uses)
             block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
-                # This block has a pinned child but no pin, so it must be a recomputed copy of a pinned block that was evicted.
-                # Pin it again, because a pin covers all earlier blocks of its prefix. The pin must have been soft, because blocks
-                # with a hard pin are never evicted.
+                # A pin covers all earlier blocks of its prefix, so the parent of a pinned block must be pinned too. This parent
+                # lost its pin when it was evicted and recomputed. Restore it as a soft pin, the only kind that allows eviction.
                 block.pin = Pin.SOFT
 
     def add_released(self, blocks: Collection[Block], now: float) -> None:
@@ -278,10 +278,10 @@ class Cache:
         self._remove(blocks, Removal.ASKED)
 
     def evict_over_quota(self, blocks: list[Block]) -> list[Block]:
-        """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
+        """Evict ``blocks``, which exceed their tenant's quota, and the cached blocks that extend their prefixes. Return them all.
 
-        ``blocks`` usually includes the descendants already. However, blocks received from a peer have no namespace until a
-        request uses them, so a request that uses only the start of such a prefix leaves descendants outside the namespace.
+        The latter are usually in ``blocks`` already. They can be missing if they were received from a peer, because such blocks
+        count toward no quota until a request uses them.
         """
         keys = {block.key for block in blocks if block.key is not None}
         if sum(map(len, map(self.tree.get_children, keys))) > sum(block.parent in keys for block in blocks):
@@ -327,7 +327,7 @@ class Cache:
 
     @property
     def position(self) -> int:
-        """The journal position of the next event."""
+        """The position that the next event will have in the pool's log of stored and evicted blocks (the journal)."""
         return self._journal.position
 
     def changes(self, position: int) -> Changes:

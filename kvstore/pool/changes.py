@@ -34,9 +34,8 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
         changes = Changes(table.tree.journal.position, (), is_snapshot=True)
         next_block = 0 if table.tree.stored else len(table.slots)
     events = list(changes.events)
-    # If the reader is receiving a listing of all stored blocks, fill the rest of the batch with its next part. The listing shows
-    # the blocks' current state, so no older event from the change log (journal) may follow it. None can: the batch has room left
-    # only if all pending events are already in it.
+    # If the reader is partway through a snapshot of all stored blocks, fill the rest of the batch from the snapshot. The batch
+    # has room only if it already contains all pending change events, so no older event can arrive after this newer state.
     for _ in range(_MAX_SCANNED_BATCHES):
         if next_block >= len(table.slots) or len(events) >= max_events:
             break

@@ -22,7 +22,8 @@ class Deadlines(Generic[K]):
     def __init__(self) -> None:
         self._deadlines: dict[K, float] = {}
         self._items: list[tuple[float, int, K]] = []
-        self._numbers: dict[K, int] = {}  # Sequence number of each key's live heap entry.
+        # Maps each key to the sequence number of its current heap entry. Heap entries with any other number are stale.
+        self._numbers: dict[K, int] = {}
         self._last_number = 0
 
     def __len__(self) -> int:

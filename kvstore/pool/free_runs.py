@@ -77,7 +77,11 @@ class FreeRuns:
             self._put(end, after)
 
     def take(self, count: int, after: BlockId | None = None) -> list[BlockId]:
-        """Allocate ``count`` blocks: those directly following ``after``, then others in ascending order. Enough must be free."""
+        """Allocate ``count`` blocks and return their IDs. The caller must ensure that enough are free.
+
+        Free blocks that directly follow the block ``after`` come first, to keep a request's blocks contiguous. The rest are
+        chosen by best fit, and are returned in ascending order.
+        """
         if not self._is_indexed:
             self._is_indexed = True
             self._num_free = 0

@@ -16,10 +16,9 @@ __all__ = ["IDLE_SECONDS", "ROOM", "estimate_idle", "evict_idle"]
 
 IDLE_SECONDS = 60.0
 ROOM = 4
-"""A hot prefix is replicated to a pool only if that has this many cold or empty blocks per block of the prefix.
+"""A pool accepts a replica of a hot prefix only if it has this many cold or empty blocks per block of the prefix.
 
-The margin is needed because incoming transfers may reserve only half of a prefill pool, and the transfers for requests must still
-fit beside that of the replica.
+Incoming transfers may reserve only half of a prefill pool, so the margin keeps the replica from crowding out requests' transfers.
 """
 
 _SAMPLE_SIZE = 4096

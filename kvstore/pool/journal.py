@@ -13,7 +13,8 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 
-# Replacing 1 MiB blocks at 1 GB/s fills the journal in about 30 s, far longer than the readers' polling interval of one second.
+# The number of events that the journal keeps. A pool that replaces 1 MiB blocks at 1 GB/s logs this many in about 30 s, so
+# readers that poll every second miss none.
 _MAX_EVENTS = 1 << 16
 _BLOCKS_PER_EVENT = 16
 
@@ -26,7 +27,7 @@ def count_max_events(num_blocks: int) -> int:
     return max(_MAX_EVENTS, num_blocks // _BLOCKS_PER_EVENT)
 
 
-# Events are immutable, but not frozen: that would triple the cost of reading the journal.
+# Do not modify journal events. Their dataclasses omit frozen=True only because that would triple the cost of reading the journal.
 @dataclass(slots=True, unsafe_hash=True)
 class Stored:
     """Journal event: a block was stored under ``key``. ``parent`` is the key of the preceding block, if known."""
@@ -106,7 +107,7 @@ class Journal:
         missing = self._position - position
         if not 0 <= missing <= len(self._keys):
             return None
-        # Iterate from the newest event, because reading from the oldest would walk the whole deque.
+        # Readers usually want only recent events, so iterate backwards from the newest to avoid walking the whole deque.
         num_skipped = max(0, missing - max_events)
         keys = list(islice(reversed(self._keys), num_skipped, missing))
         details = list(islice(reversed(self._details), num_skipped, missing))

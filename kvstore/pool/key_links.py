@@ -94,9 +94,10 @@ class KeyLinks:
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
 
     def _link_ranks(self, keys: Sequence[BlockKey], rows: Sequence[bytes]) -> None:
-        """Map each of the first rank's block ``keys`` to its entry in ``rows``, the same block's keys on the other ranks.
+        """Record which keys the engine's other ranks use for the same blocks as the first rank's ``keys``.
 
-        To bound the table, up to two old entries are examined per new one, and dropped if the pool does not store their blocks.
+        ``rows[i]`` has the other ranks' keys for ``keys[i]``. To bound the table, each new entry triggers a check of up to two
+        old ones, which are dropped if their blocks are not in the pool.
         """
         if rows and not self._rank_keys:
             self._rank_keys = create_key_map(len(rows[0]))

@@ -18,7 +18,7 @@ from kvferry.stored import LookupPart, MissReason
 
 __all__ = ["Misses"]
 
-_MAX_KEYS = 1 << 16  # Remembering the miss causes of this many keys takes 3 MB.
+_MAX_KEYS = 1 << 16  # The default number of block keys for which the cause of a cache miss is remembered. They take 3 MB.
 _EVICTION_DETAILS = {
     Removal.NEEDED: "the pool was full",
     Removal.EXPIRED: "unused for longer than the TTL",
@@ -54,7 +54,11 @@ class Misses:
         self.apply({event.key: event.why if isinstance(event, Removed) else None for event in changes.events}, now)
 
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
-        """Update the miss causes from the latest journal event of each key, given as its parent key or its eviction cause."""
+        """Remember why blocks were evicted, to explain later cache misses, and forget that for blocks that were stored again.
+
+        ``latest`` maps each block key to its latest event. A ``Removal`` is the cause of an eviction. Any other value (the parent
+        key or None) means that the block was stored.
+        """
         for key in filter(self._causes.__contains__, latest):
             self._causes.pop(key)
         for why, detail in _EVICTION_DETAILS.items():

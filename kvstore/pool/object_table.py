@@ -241,9 +241,9 @@ class ObjectTable(BlockTable):
 
     def _return_to_cache(self, hold: Hold, now: float) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        # The leading blocks that the owner found in the prefix cache are still stored there, so they only need their reference
-        # counts lowered. Skip that shortcut if they may not be stored: if several owners write them together, or some were
-        # deleted from the cache meanwhile.
+        # Fast path: the leading blocks that were prefix cache hits are already in the cache, and only need their reference counts
+        # lowered. That does not hold if the blocks are shared for writing (is_joint), or if some have been deleted from the cache
+        # since (is_unlinked).
         num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared
         entries = [self.slots[block] for block in hold.blocks[num_stored:]]
         keys = hold.keys
@@ -291,10 +291,10 @@ class ObjectTable(BlockTable):
         self._requeue(released, now)
 
     def _requeue(self, blocks: Collection[Block], now: float) -> int:
-        """Make released or unpinned ``blocks`` candidates for eviction under their tenants' quotas, and return their number.
+        """Queue released or unpinned ``blocks`` to be evicted if their tenant exceeds its quota, and return their number.
 
-        ``blocks`` must list children before parents. This also ends retentions that have expired or exceed their share of the
-        pool.
+        ``blocks`` must list children before parents. Blocks that requests asked to keep for a time are queued too, if that time
+        has passed or such blocks take too much of the pool.
         """
         self.quotas.add_released(blocks)
         if self._cache.retained:

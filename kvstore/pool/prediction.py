@@ -27,8 +27,8 @@ _ABSENT = len(SIZE_FACTORS)
 # Hit ratios are predicted by simulating scaled-down pools on a sample of keys. The one that represents the pool's actual size
 # holds at most this many keys.
 _MAX_SAMPLED = 256
-# Hit ratios are predicted by simulating scaled-down pools of several sizes. These evict in batches, whenever the keys added since
-# the last batch exceed this fraction of the real pool's scaled-down size.
+# Hit ratios are predicted by simulating small pools on a sample of the keys. The simulation evicts in batches: once the new keys
+# exceed this fraction of the simulated pool that represents the actual size.
 _BATCH_FRACTION = 1 / 32
 # This tiny factor breaks ties between equal eviction scores in the simulated pools. Older keys score slightly lower, so that they
 # are evicted first.
@@ -114,7 +114,11 @@ class HitPredictor:
         return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
 
     def count_sampled(self, sampled: Sequence[BlockKey], num_asked: int, num_found: int, now: float) -> None:
-        """Record a lookup in the simulated pools, given only those of its keys that are in the sample."""
+        """Count the hits that a prefix lookup would have had in each of the simulated pool sizes.
+
+        ``sampled`` has those of its keys that the simulation tracks. The real lookup asked for ``num_asked`` blocks and found
+        ``num_found``.
+        """
         weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
         self._counted_at = now
         self._num_asked = weight * self._num_asked + num_asked

@@ -60,7 +60,7 @@ class Prefixes:
         return self._latest[2]
 
     def forget(self, blocks: Iterable[Block]) -> None:
-        """Invalidate the cached runs of keys that contain blocks which are being evicted."""
+        """Drop the memoized lookup results that contain any of ``blocks``, because those are being evicted."""
         segment_of = self._segment_of
         for block in blocks:
             if (segment := segment_of[block.id]) is not None:
@@ -112,9 +112,9 @@ class Prefixes:
         return segment if segment is not None and segment.keys == keys else None
 
     def _overlaps(self, keys: Iterable[BlockKey], firsts: set[int]) -> bool:
-        """Return whether any of ``keys`` also occurs in a cached segment (consecutive block keys) that a lookup has matched.
+        """Return whether any of ``keys`` repeats a key in the parts of the prompt that matched memoized lookup results.
 
-        ``firsts`` has the ID of each matched segment's first block.
+        Those results are kept in segments of consecutive blocks. ``firsts`` has the first block ID of each segment that matched.
         """
         segments = [self._segment_of[block.id] for block in filter(None, map(self._stored.get, keys))]
         return any(segment.ids[0] in firsts for segment in filter(None, segments))

@@ -184,10 +184,10 @@ def named(stored: Collection[BlockKey], digits: str) -> BlockKey | None:
 
 
 def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool], ends: Container[BlockKey] = ()) -> BlockKey:
-    """Return the key of the first block that belongs only to the prefix ending at ``key``, just after its last branch point.
+    """Return the key of the first block that the prefix ending at ``key`` does not share with another prefix.
 
-    Only blocks that the predicate ``counts`` accepts can form a branch. ``ends`` has the last keys of other prefixes, which count
-    as branch points too.
+    A block is shared if it has several children for which ``counts`` returns true, or if another prefix ends at it. ``ends`` has
+    the last keys of those other prefixes.
     """
     num_children = Counter(block.parent for block in stored.values() if counts(block))
     return _find_stem(stored, key, lambda parent: 2 if parent in ends else num_children[parent])

@@ -38,7 +38,7 @@ class Quotas:
         return self._blocks[namespace]
 
     def take(self, namespace: Namespace, blocks: int) -> None:
-        """Add ``blocks`` to a namespace's usage."""
+        """Add the number ``blocks`` to the block count that is charged to a namespace's quota."""
         self._blocks[get_tenant(namespace)] += blocks
 
     def give_back(self, namespace: Namespace, blocks: int) -> None:

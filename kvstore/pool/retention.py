@@ -16,7 +16,7 @@ __all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
 MAX_RETAINED_FRACTION = 0.5
 """The fraction of a pool, or of a disk tier, that tenants without a quota may together ask to protect from eviction."""
 
-# The (tenant, deadline) by which blocks that requests asked to keep are grouped, so that a whole group expires at once.
+# Blocks that are protected from eviction until a deadline are grouped by (tenant, deadline), so that a group expires in one step.
 _Group = tuple[Namespace, float]
 
 
@@ -57,9 +57,9 @@ class Retained:
             self._counts[tenant] += len(added)
 
     def remove(self, blocks: Iterable[Block]) -> None:
-        """Take blocks out of the queue of retained blocks.
+        """Stop tracking the deadlines until which ``blocks`` are protected from eviction, as when a request acquires them.
 
-        Their ``retained_until`` stays set, so that they can be added again.
+        Each block keeps its deadline in ``retained_until``, so that :meth:`add` can resume the protection later.
         """
         for group, run in groupby(blocks, self._group_of.pop):
             tenant = group[0]

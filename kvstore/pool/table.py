@@ -96,17 +96,17 @@ class BlockTable(ABC):
 
     @abstractmethod
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
-        """Allocate ``count`` blocks to follow those that the owner holds.
+        """Allocate ``count`` more blocks to ``owner``, if possible directly after its last block in memory.
 
-        If that takes an eviction, evict up to ``num_spare`` more.
+        If cached blocks must be evicted, up to ``num_spare`` extra ones are evicted too, which reduces fragmentation.
 
-        The new blocks form few contiguous runs, because each run transfers as one copy. Contiguity does not influence eviction:
-        overriding the policy would lower the hit rate.
+        Contiguous blocks are preferred, because they transfer as one copy. The eviction policy alone chooses the victims, though,
+        because choosing them for contiguity would lower the hit rate.
         """
 
     @abstractmethod
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        """Return whether these blocks of the pool have neither a holder nor a key."""
+        """Return whether all of ``blocks`` are empty, which means neither in use nor in the prefix cache."""
 
     @abstractmethod
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:

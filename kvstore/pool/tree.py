@@ -44,7 +44,8 @@ class Tree:
         # Maps a block's key to one block that directly follows it in a prefix. If several do, which is rare, self.forks lists
         # them all.
         self._child: dict[BlockKey, Block] = {}
-        # Maps the last key of each stored window or state (a tail) to the last key of its prefix.
+        # A hybrid model stores sliding-window KV or recurrent state for a prefix in extra blocks. This maps the key of the last
+        # such block to the key of the prefix's last block.
         self._boundaries: dict[BlockKey, BlockKey] = {}
         self.num_children: Mapping[BlockKey, int] = _ChildCounts(self._child, self.forks)
 
@@ -84,7 +85,7 @@ class Tree:
         self.journal.extend(keys, parents)
 
     def remove(self, blocks: Iterable[Block], why: Removal) -> list[BlockKey]:
-        """Remove stored blocks, and return the keys that they had."""
+        """Remove blocks from the prefix tree and log their eviction with the cause ``why``. Clear their keys and return those."""
         stored = self.stored
         leaves = self.leaves
         child = self._child

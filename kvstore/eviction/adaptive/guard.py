@@ -14,19 +14,22 @@ _EPOCHS_PER_POOL = 64
 # back to LRU while it exceeds _MAX_DEBT. It never drops below -_MAX_CREDIT, so past gains cannot delay that for long.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
-# The pool falls back to LRU while the learned policy's hits lag too far behind those of a simulated LRU cache. During the
-# fallback both get the same hits, so the lag would never shrink. It is therefore reduced by these amounts for each LRU hit and
-# for each block that a request releases, so that the learned policy is eventually tried again.
+# The pool falls back to LRU while the learned policy has a large deficit of hits against a simulated LRU cache. The deficit
+# cannot shrink during the fallback, because both then get the same hits. So that the learned policy is eventually retried, the
+# deficit is reduced by the first amount per LRU hit, and by the second per block that a request releases.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
-# Evicting by predicted reuse is safe only if clients store a block again after missing it. If they do not, one wrong eviction
-# loses all later hits on that block. So the pool evicts in LRU order until it has seen some evicted block stored again. It
-# returns to LRU order while (missed blocks - 2 * blocks stored again) exceeds this fraction of the pool's size.
+# Evicting by predicted reuse is safe only if clients store a block again after missing it. Otherwise one wrong eviction loses all
+# later hits on that block. So the pool starts in LRU order, until it sees an evicted block stored again. It falls back to LRU if
+# clients store clearly fewer than half of the missed blocks again: that is, while (missed - 2 * stored again) exceeds this
+# fraction of the pool's size.
 _MAX_UNREPLACED = 0.25
 
 
 class LruGuard:
-    """Estimates the hits that LRU would get in a pool of ``num_blocks`` blocks. Visits (uses) are numbered consecutively.
+    """Decides when the adaptive eviction policy should fall back to LRU, by estimating the hits that LRU would get.
+
+    The pool has ``num_blocks`` blocks. A ``visit`` argument is the sequence number of one request's use of consecutive blocks.
 
     Attributes:
         num_cached: The current number of evictable blocks in the pool, which is the capacity of the simulated LRU cache.
@@ -36,7 +39,8 @@ class LruGuard:
         self.num_cached = num_blocks
         self._size = num_blocks
         self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
-        # Uses of prefixes (visits) are numbered, and grouped into consecutive epochs. This has each epoch's first visit number.
+        # To approximate the LRU order cheaply, accesses are grouped into consecutive periods (epochs). This list has the sequence
+        # number of the first access in each.
         self._starts = [0]
         # The simulated LRU order is divided into periods (epochs). This counts the blocks that were last used in each.
         self._counts = [0]
@@ -61,16 +65,16 @@ class LruGuard:
         self._num_unreplaced = min(self._num_unreplaced + num_blocks, self._size)
 
     def count_replaced(self, num_blocks: int) -> None:
-        """Count evicted blocks that clients have stored again.
+        """Record that clients have stored ``num_blocks`` evicted blocks again.
 
-        This shows that a wrong eviction is repaired after a miss, which is a condition for evicting by predicted reuse instead of
-        by LRU.
+        The pool evicts by predicted reuse only while clients do this, because a wrong eviction then costs only one miss.
+        Otherwise it falls back to LRU.
         """
         self._has_replaced = True
         self._num_unreplaced = max(self._num_unreplaced - 2 * num_blocks, -self._size)
 
     def count_visits(self) -> int:
-        """Return how many visits (uses of a prefix) ago the oldest block that LRU would still cache was used."""
+        """Return the age of the simulated LRU cache's oldest block, as the number of prefix accesses since its last use."""
         return self._end - self._starts[0]
 
     def add_visit(self, visit: int, num_blocks: int) -> None:

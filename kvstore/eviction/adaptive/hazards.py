@@ -25,7 +25,8 @@ _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
-# The bounds on how many observations (requests releasing blocks to the cache) arrive between two fits of the reuse model.
+# The model that predicts block reuse is refitted every N observations, where N grows over time between these bounds. An
+# observation is one request finishing with a range of blocks.
 _MIN_REFIT_INTERVAL = 16
 _MAX_REFIT_INTERVAL = 1024
 # Fitting the reuse model for more classes of blocks than this takes over 5 ms, so such a fit is spread over several calls.
@@ -35,9 +36,10 @@ _GOLDEN_RATIO = 0.6180339887498949
 # Without data, a block has this chance of reuse in every age bin. Bins for older blocks span more time, so those blocks promise
 # fewer hits per second, and the policy starts out as LRU.
 _PRIOR_HAZARD = 0.05
-# A block's chance of reuse is estimated in three passes, which pool the observations of all ages, of ages within a factor of
-# four, and of a single age bin. Each entry of _STEPS has the weights with which a pass pools the age bins, and the number of
-# observed reuses at which its data counts as much as the previous estimate.
+# The chance that a block is reused at a given age is estimated from coarse to fine, so that sparse data still gives a usable
+# result. The first pass averages over all ages, the second over ages within a factor of four, and the third uses one age bin.
+# Each entry of _STEPS is a pass: (weights of the age bins, strength of the prior). The prior is the previous estimate, and counts
+# as that many observed reuses.
 _BINS = np.arange(_NUM_BINS)
 _STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4).clip(0), 4.0), (np.eye(_NUM_BINS), 16.0))
 
@@ -65,8 +67,10 @@ class ReuseModel:
         self._next_fit = 0
         self._phase = 0.0
         self._steps: Iterator[bool] = iter(())  # The remaining steps of a fit that is spread over several calls.
-        # The first three arrays are a ring buffer of recent releases of blocks to the cache: class, time and fraction not yet
-        # reused. The other three are a ring buffer of reuses: number of the release, age bin and fraction reused.
+        # The training data is in two ring buffers. The first has an entry for each time a request finishes with some blocks:
+        # their class (_classes), the time (_times), and the fraction of them not reused since (_unused). The second has an entry
+        # for each reuse: the ID of the entry in the first buffer (_reused), the blocks' age bin (_bins), and the fraction reused
+        # (_fractions).
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
         self._unused = np.zeros(self._window)
@@ -78,7 +82,10 @@ class ReuseModel:
         self.values = np.zeros((math.prod(shape), _NUM_BINS))
 
     def add_release(self, class_: int, now: float) -> int:
-        """Record that a request has released blocks of the reuse class ``class_``, and return an ID for reporting their reuse."""
+        """Record that a request has finished with some cached blocks, and return the ID to pass to :meth:`add_reuse` later.
+
+        ``class_`` identifies the group of blocks with a similar history of use, for which the model makes one prediction.
+        """
         number = self._num_releases
         slot = self._num_releases % self._window
         self._classes[slot] = class_
@@ -95,10 +102,10 @@ class ReuseModel:
         return number
 
     def sample_release(self, class_: int, now: float, num_cached: int) -> int:
-        """Record that a request has released blocks to the cache, if this event is sampled. Return its ID, or -1 if it is not.
+        """Sample the event that a request has finished with some cached blocks, as training data for predicting their reuse.
 
-        ``num_cached`` is the number of such events whose blocks fit in the cache. The sampling rate is chosen so that the model's
-        fixed-size history reaches back twice that far.
+        Returns the sample's ID, or -1 if the event is skipped. The cache holds the blocks of about ``num_cached`` such events.
+        The sampling rate is set so that the fixed-size sample buffer spans twice that many.
         """
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         if 2 * num_cached * self._phase > self._window and class_ in self._seen:
@@ -106,9 +113,10 @@ class ReuseModel:
         return self.add_release(class_, now)
 
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
-        """Record that a fraction of the blocks that were released together has been used again.
+        """Record that ``fraction`` of the blocks that one request left in the cache were used again after ``age`` seconds.
 
-        With ``age`` None, that fraction leaves the statistics without counting as a reuse.
+        ``release`` is the ID that :meth:`add_release` returned for those blocks. If ``age`` is None, the fraction is dropped from
+        the training data instead of counting as reused.
         """
         if release < self._num_releases - self._window:
             return
@@ -143,11 +151,11 @@ class ReuseModel:
         return values
 
     def fit_lifetimes(self, room: int, now: float) -> Floats:
-        """Return how many seconds to keep each class of blocks (those with similar past use) after a request has used them.
+        """Return a time to live, in seconds since the last use, for each class of blocks (those with similar past use).
 
-        The lifetimes are chosen so that a cache would keep about ``room`` of the recorded prefixes that have not been reused yet.
-        If all of those fit, no class needs priority, and all lifetimes are 0. A class without observations gets the lifetime of
-        an observed class with a nearby index.
+        ``room`` is the cache's capacity, counted in this model's samples. Among the samples that still await reuse, the times
+        keep about the ``room`` with the highest expected hit rates. If all fit, the result is all zeros, which favors no class. A
+        class that was never sampled gets the time of a sampled class with a nearby index.
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:

@@ -56,22 +56,22 @@ _BLOCKS_PER_VISIT = 8
 # waits for all of it. Evictions use the old predictions until the last step, which in so large a pool affects only a small share
 # of the blocks.
 _MIN_GRADUAL_BLOCKS = 1 << 17
-# After the latest sign that a pool stores client values (multi-block byte strings that are useless unless whole), the policy
-# keeps assuming so for at least this many uses of prefixes.
+# Besides KV, a pool can store clients' multi-block byte strings (values), which are best evicted whole. Once the policy has
+# detected such values, it evicts that way for at least this many further accesses to the cache.
 _MIN_VALUE_VISITS = 4096
-# The eviction policy infers that a pool stores values (clients' byte strings that span several blocks) from how they are read: a
-# client first asks for a value's first block alone, whereas a KV lookup asks for a whole prefix. It takes this many such reads
-# that miss the cache, each within _MAX_SIGN_GAP uses of the cache of the previous one. The policy then evicts each value as a
-# whole.
+# Clients' multi-block byte strings (values) are best evicted whole, so the policy detects them by their access pattern: a client
+# first reads a value's first block alone, whereas a KV lookup asks for a whole prefix. Detection takes _MIN_SIGNS such reads that
+# miss the cache, at most _MAX_SIGN_GAP accesses apart.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
 
 class Group(NamedTuple):
-    """Consecutive blocks that a request has just released, and whose previous use was the same one, numbered ``visit``.
+    """Consecutive blocks that a request has just finished with, and that were also used together the previous time.
 
-    ``key``, ``place`` (the index in the prefix), ``stored_at`` and ``acquired_at`` describe the first block. ``acquired_at`` is
-    when a request last took that block from the cache, or 0 if none has since it was stored.
+    ``visit`` is the sequence number of that previous use, or 0 if none is known. ``key``, ``place`` (the index in the prefix),
+    ``stored_at`` and ``acquired_at`` describe the first block. ``acquired_at`` is when a request last took that block from the
+    cache, or 0 if none has since it was stored.
     """
 
     starts_chain: bool
@@ -87,7 +87,7 @@ class Group(NamedTuple):
 class _Part:
     """Consecutive blocks of a prefix that share a history of use, and so get the same prediction of reuse.
 
-    ``length`` is the size by which they are classified: the number of newly stored blocks if there are any, and otherwise
+    ``length`` is a feature for that prediction. It counts only the newly stored blocks if there are any, and otherwise equals
     ``num_blocks``.
     """
 
@@ -100,13 +100,13 @@ class _Part:
 
 
 class History:
-    """Assigns a reuse class to the blocks that a pool of ``num_blocks`` releases, from their earlier uses.
+    """Remembers how a pool's blocks were used, and groups blocks with similar past use into classes to predict their reuse.
 
-    It reports releases and reuses to the reuse ``model``, and to the ``guard`` that compares the policy with LRU.
+    It reports each use to ``model``, which makes the predictions, and to ``guard``, which compares the policy's hits with LRU's.
 
-    A *value* is a client's byte string, whose blocks are useless unless all are present. Only its first key, the head, stays the
-    same when it is stored again, and a lookup that misses asks only for that. So the head stands for the whole value, all of
-    whose blocks get one class.
+    A pool may also store *values*, which are clients' multi-block byte strings. All blocks of a value get one class, because it
+    is useless unless whole. A value is tracked by its first block's key: only that key stays the same when the value is stored
+    again, and a lookup that misses asks for no other.
 
     Attributes:
         find_visits: Returns the sequence number of each key's latest use, or 0. If the native core tracks the uses, the policy
@@ -142,9 +142,10 @@ class History:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
 
     def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Record that a request has released the blocks ``chain`` of a prefix, in a pool that does not use the native core.
+        """Record that a request has finished with ``chain``, the blocks of a prefix. This is the path without the C++ extension.
 
-        For each range of blocks with the same history of use, yield the record of this use and the range's slice of ``chain``.
+        The blocks are split into ranges with the same history of use. For each range, this yields the new :class:`Visit` record
+        and the range's slice of ``chain``.
         """
         groups = []
         first = 0
@@ -226,8 +227,9 @@ class History:
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
                     size += parts.pop().num_blocks
                 elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
-                    # A client reads the first block of a multi-block value before the others, so that block has a separate
-                    # history of use. Merge it with the others, so that the whole value gets one eviction priority.
+                    # These blocks are the rest of a client's multi-block byte string (value). Its first block was read
+                    # separately, and so formed a range of its own. Merge the two ranges, so that the whole value gets one
+                    # eviction priority.
                     size += parts.pop().num_blocks
                 parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
@@ -239,11 +241,10 @@ class History:
         return parts
 
     def _is_value(self, past: Visit) -> bool:
-        """Return whether to treat the blocks of the earlier use ``past`` as one value, a client's multi-block byte string.
+        """Record that only the first block of a prefix was requested, and return whether the pool seems to store values.
 
-        Call this when only the first of those blocks is requested again, which is how a client starts to read a value. After
-        several such requests in close succession, the eviction policy assumes that the pool stores values instead of KV, and
-        gives all blocks of a value one priority.
+        Values are clients' multi-block byte strings, which are best evicted whole. Unlike KV, they are read starting with the
+        first block alone, so several such requests in close succession reveal them. ``past`` is the block's previous use.
         """
         if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
             self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1

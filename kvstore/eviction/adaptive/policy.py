@@ -1,4 +1,7 @@
-"""Evicts the run of cached blocks that promises the fewest hits per second, and never a block before its children."""
+"""The adaptive eviction policy, which evicts the cached blocks with the lowest predicted hits per second.
+
+A block is never evicted before the blocks that extend its prefix.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ class Adaptive(Policy):
         ahead = times - self._spared_since
         return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
 
-    # The following methods are used when the native core ranks the blocks.
+    # The following methods are used when kvferry's C++ extension keeps the blocks' eviction order.
 
     def delegate(self, table: Table) -> None:
         super().delegate(table)
@@ -109,7 +112,7 @@ class Adaptive(Policy):
         if not ranking.follows_lru:
             self._history.model.refit(self._now)
 
-    # The following methods are the pure-Python fallback, used without the native core.
+    # The following methods keep the eviction order in Python, for pools that do not use kvferry's C++ extension.
 
     @cached_property
     def _runs(self) -> Runs:

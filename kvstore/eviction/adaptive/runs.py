@@ -32,11 +32,10 @@ _TIE_BREAK = 1e-13
 class _Run:
     """Consecutive cached blocks that were last used together, and that share one eviction score.
 
-    ``anchors`` are the keys of the blocks outside this run that directly precede one of its blocks in a prefix.
+    ``anchors`` are the keys of these blocks' parents outside the run, which must not be evicted before it.
 
-    While a request is using the blocks, they are listed in ``acquired`` instead of ``blocks``. When it has finished, this object
-    is reused for them, which saves updating each block on every turn of a conversation. If one of them joins another run first,
-    ``acquired`` is cleared to prevent that reuse.
+    While a request uses the blocks, they move from ``blocks`` to ``acquired``. They can later move back in one step, which saves
+    updating each block on every turn of a conversation. That shortcut is off once one of them has joined another run.
     """
 
     visit: Visit
@@ -138,7 +137,10 @@ class Runs:
         return list(map(self._runs.__getitem__, chosen[values[chosen].argsort()].tolist()))
 
     def _evict_in_order(self, ranked: Iterable[_Run], max_blocks: int, evicted: list[Block]) -> None:
-        """Evict blocks from the given runs until ``evicted`` has ``max_blocks``. A run is evicted only after its children."""
+        """Append blocks to ``evicted`` until it has ``max_blocks``, taking them from the runs of cached blocks in ``ranked``.
+
+        The runs are taken in order, except that a block is postponed until all blocks that extend its prefix have been evicted.
+        """
         waiting: dict[BlockKey | None, _Run] = {}
         for next_run in ranked:
             due = [next_run]
@@ -166,10 +168,10 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Remove several blocks from the eviction order at once, starting at ``blocks[first]``, and return their number.
+        """Try to take several blocks, from ``blocks[first]`` on, out of the eviction order in one step. Return how many.
 
-        This fast path requires that they match the start of one run (consecutive blocks that were last used together), and cover
-        at least half of it. Otherwise nothing is removed, and the result is 0.
+        The order is kept in runs of blocks that were last used together. This fast path applies only if the blocks make up the
+        first half or more of one run. Otherwise it returns 0 and changes nothing.
         """
         run = self._run_of[blocks[first]]
         leading = blocks[first : first + len(run.blocks)]

@@ -1,4 +1,8 @@
-"""Wraps the native core's block table, and tracks pinned prefixes and their window and state blocks in Python."""
+"""Wraps the block table in kvferry's C++ extension.
+
+The list of pinned prefixes stays in Python, with the blocks that hold hybrid models' sliding windows and recurrent states for
+them.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ from kvferry.kvstore.pool.table import BlockTable
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
-# To bound its time, evict_matching() searches only a sample of the oldest cached prefixes for blocks that its caller's filter
-# accepts. The sample has this many prefixes, plus two per block to evict.
+# To bound its run time, evict_matching() looks for victims only in a sample of the oldest cached prefixes. The sample has this
+# many prefixes, plus two per block to evict.
 _MIN_EXAMINED_LEAVES = 4096
 _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this many blocks, to keep the event loop responsive.
 
@@ -45,7 +49,7 @@ class NativeTable(BlockTable):
         self.pinned = set()
         # The keys of each pinned tail (a hybrid model's window or state), by the last key of its prefix.
         self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
-        # The result of the latest prefix lookup is cached here. It is valid until the pool's journal position changes.
+        # The result of the latest prefix lookup is cached here. It is valid until any block is stored or removed.
         self._matched_keys: tuple[BlockKey, ...] = ()
         self._matched_at = 0
         self._match = self._core.match(())

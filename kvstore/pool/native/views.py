@@ -125,7 +125,10 @@ class _Stored(Mapping[BlockKey, Block]):
 
 
 class _Computed(Mapping[K, V]):
-    """A read-only mapping that is computed on demand, over the keys that ``has`` accepts. Iterating scans the pool."""
+    """A read-only mapping that stores nothing: ``has(key)`` tests membership, and ``compute(key)`` gives the value.
+
+    Iteration and ``len`` call ``list_keys``, which scans the whole pool.
+    """
 
     def __init__(self, list_keys: Callable[[], list[K]], has: Callable[[K], object], compute: Callable[[K], V]) -> None:
         self._list_keys = list_keys
