@@ -82,9 +82,9 @@ class PartlyDirectCredits(Credits):
 
     @abstractmethod
     def skip_whole(self, credit: Credit) -> None:
-        """Exclude the arrays of ``credit`` from host staging, because they have arrived device to device.
+        """Mark the cache arrays in the batch ``credit`` as received by RDMA or NIXL, so that they are not requested again.
 
-        Call this before :meth:`take` returns the first staged batch.
+        Call this before the first call of :meth:`take`, which plans the remaining transfers through host memory.
         """
 
     @abstractmethod
@@ -106,10 +106,12 @@ def choose_segment(memory: Memory, num_blocks: int) -> int:
 
 
 class BlockCredits:
-    """Divides a KV load into batches (credits), in segments of ``max_blocks`` blocks. If that is 0, batches are unbounded.
+    """Divides the blocks that a decode rank must receive into batches (credits) to request from the prefill ranks.
 
-    The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group. ``max_credit`` is
-    the number of blocks that the prefill sidecars accept in one request.
+    A batch has all blocks that are ready if they fit into the free staging slots and into ``max_credit``, the prefill sidecars'
+    limit per request. Otherwise it has at most ``max_blocks``. If ``max_blocks`` is 0, batches are unbounded.
+
+    The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group.
     """
 
     def __init__(self, blocks: Blocks, sources: Sources, max_blocks: int, max_credit: int = MAX_BLOCKS) -> None:

@@ -69,7 +69,10 @@ class HandoffEngine:
             direct.on_lent = partial(self.run, self._add_exports)
 
     def list_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
-        """Return the rank's own hand-off RPC handlers, which peers reach only if the sidecar does not serve hand-offs for it."""
+        """Return the gRPC handlers with which this rank answers peers' hand-off RPCs itself.
+
+        They are a fallback: normally the sidecar answers those RPCs, and does not forward them to the rank.
+        """
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:

@@ -1,4 +1,4 @@
-"""A rank's link to the sidecar's half of the hand-off engine."""
+"""The channel over which an engine rank and its sidecar exchange the control messages of KV hand-offs."""
 
 from __future__ import annotations
 

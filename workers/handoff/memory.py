@@ -49,16 +49,22 @@ class Memory(Protocol):
 
     @property
     def in_place(self) -> PageState | None:
-        """The ``PageState`` to report for blocks that the sidecar reads straight from the cache, or None if they need staging."""
+        """The ``PageState`` with which to tell the sidecar that it can read finished blocks directly from the KV cache.
+
+        It is None if the sidecar cannot access the cache, so that blocks must first be copied to host staging slots.
+        """
 
     def reserve_for_receives(self) -> bool:
         """Keep staging slots free for a load. Return False if KV that waits to be sent still occupies too many of them."""
 
     def count_receivable(self) -> int:
-        """Return the number of slots that a receive can lease without waiting. It may exceed ``max_lease``."""
+        """Return how many staging slots an incoming transfer could get now without waiting.
+
+        This may exceed ``max_lease``, which limits only the requests for slots that have to wait.
+        """
 
     def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
-        """Request staging slots, and call ``on_granted`` now or from a later :meth:`release`.
+        """Request staging slots. ``on_granted`` is called at once if they are free, or else when others have been released.
 
         A request with the purpose PREFETCH does not queue: if no slots are free now, it gets none.
         """

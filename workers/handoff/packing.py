@@ -27,9 +27,9 @@ __all__ = ["Cells", "Move", "Packed", "Part", "Placement", "SizedPiece", "find_h
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of a page that is sharded across ranks.
+    """A section of a KV page that is split across the tensor-parallel ranks into equal shards, such as KV heads.
 
-    This rank's shards start at ``offset`` in the page, and the whole model has ``num_shards``, such as its KV heads.
+    ``num_shards`` counts the shards of all ranks together. This rank's shards start at byte ``offset`` of its page.
     """
 
     offset: int
@@ -64,7 +64,7 @@ class Placement(NamedTuple):
 
 
 class _Cursor:
-    """Tracks the next free position in the staging pages (cells) of one size."""
+    """A bump allocator that packs rows of KV data into consecutive staging pages of ``cell_bytes`` bytes each."""
 
     def __init__(self, cell_bytes: int) -> None:
         self._cell_bytes = cell_bytes
@@ -90,9 +90,10 @@ class _Cursor:
 
 
 class Cells:
-    """Packs data into a staging pool with ``layout``, whose *cells* are each one layer's page of one slot.
+    """Computes where rows of KV data are packed in a host staging pool with ``layout``.
 
-    Methods raise ValueError for a row of data that fits into no cell.
+    Each staging slot has one page per layer, called a *cell*. A row never spans cells, so the methods raise ValueError for a row
+    that is larger than every cell.
     """
 
     def __init__(self, layout: Layout) -> None:

@@ -81,7 +81,7 @@ class _Segment(Struct, eq=False):
     lease: Lease = _NO_LEASE
     fill: int = 0
     uploads: list[Copies] = field(default_factory=list)  # The segment's uploads to the GPU that are still running.
-    num_uploaded: int = 0  # The number of this batch's leading staging slots whose copy to the GPU has started.
+    num_uploaded: int = 0  # The upload to the GPU has started for this many of the batch's staging slots, counted from the first.
 
 
 class Receiver:
@@ -159,7 +159,8 @@ class Receiver:
             load.metadata = message.metadata or load.metadata
             if message.metadata and segment.credit.on_metadata:
                 segment.credit.on_metadata(message.metadata)
-            # A KV cache in the sidecar's shared memory needs no upload.
+            # Upload the received blocks to the GPU, unless max_blocks is 0, which means that the sidecar wrote them straight into
+            # the KV cache.
             if self._memory.max_blocks and not (message.error or load.error):
                 self._upload(segment, segment.credit.num_slots)
             self._finish_if_idle(segment)
@@ -229,9 +230,10 @@ class Receiver:
         )
 
     def _upload(self, segment: _Segment, end: int) -> None:
-        """Start copying a batch's received staging slots to the GPU, up to index ``end``, skipping those already started.
+        """Start copying a batch's received staging slots to the GPU, from where the previous call stopped up to index ``end``.
 
-        This need not wait for the sender's confirmation, because the whole load fails if that does not arrive.
+        The sender may not have confirmed the transfer yet. That is safe, because without its confirmation the whole KV load
+        fails, and the blocks are not used.
         """
         first = segment.num_uploaded
         payload = segment.credit.cargo

@@ -83,8 +83,9 @@ class Outgoing(Struct, eq=False):
     # Messages about finished GPU-to-host copies. While no decode rank waits, they are batched here to save the sidecar wake-ups.
     unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    # Whether a prefill chunk was skipped when KV was copied to host staging slots ahead of the decode ranks' requests. They read
-    # in order, so later chunks are not copied ahead either, until the skipped one can be read from the GPU cache on demand.
+    # Whether copying KV to the host ahead of the decode ranks' requests is paused, because one prefill chunk was not copied.
+    # Decode ranks read in order, so later chunks would only tie up staging slots. It resumes once the skipped chunk can be
+    # requested from the GPU cache.
     has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False
@@ -94,7 +95,7 @@ class Outgoing(Struct, eq=False):
     error: KvferryError | None = None
 
     def list_downloads(self) -> Copies:
-        """Return the copies that may still read the offer's blocks from the KV cache."""
+        """Return the futures of this hand-off's GPU-to-host copies that may still be reading the KV cache."""
         return [copy for staging in self.copying for copy in staging.copies]
 
 

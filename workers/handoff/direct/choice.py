@@ -86,18 +86,19 @@ class PathChooser:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
     def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
-        """Record that a test transfer from the prefill ranks ``sources`` arrived intact on ``path``.
+        """Record whether ``path`` (RDMA or NIXL) has passed a test transfer from the prefill ranks ``sources``.
 
-        ``tokens`` are the IDs of those ranks' registered caches. Pass None instead to make the next load test the path again.
+        If it has, ``tokens`` are the IDs of those ranks' registered KV caches. None marks the path as untested, so that the next
+        KV load tests it first.
         """
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset
 
     def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
-        """Return whether requests to the prefill ranks ``sources`` may omit the blocks that this decode rank already has.
+        """Return whether the prefill ranks ``sources`` accept a request that gives its position in the prompt as a block offset.
 
-        Such a request gives the position of its first missing block in the prompt, instead of listing all earlier blocks.
+        If they do not, the request's block table must also list all earlier blocks of the prompt.
         """
         return self._get_pair(sources, path).allows_offset
 

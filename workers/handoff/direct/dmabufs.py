@@ -27,7 +27,8 @@ class Export:
     """
 
     def __init__(self, device: Device, cache: CacheMap, pool_dir: Path, attachment: int, view: int = 0) -> None:
-        # A device that cannot flush RDMA writes fails here, because it must not receive KV directly.
+        # Try a flush now, so that a device that does not support it raises before anything is exported. Without flushes, kernels
+        # might not see KV that arrives by RDMA.
         device.flush_remote_writes()
         with ExitStack() as exported:
             fds = []

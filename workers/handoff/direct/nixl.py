@@ -37,7 +37,8 @@ __all__ = ["NixlReader", "split_extents"]
 
 _log = logging.getLogger(__name__)
 
-# A read is posted in large parts because each call into NIXL must win the GIL back from the engine.
+# The maximum size of one NIXL transfer, above which a read is split. It is large to keep NIXL calls few, because after each one
+# the thread must compete with the engine for the GIL.
 _MAX_PART_BYTES = 512 << 20
 _MAX_BYTES_IN_FLIGHT = 1 << 30  # The limit on the bytes of unfinished NIXL reads. It applies to each prefill rank separately.
 _MAX_SOURCES = 256
@@ -96,12 +97,13 @@ class NixlReader:
     def __init__(self, device: Device, cache: CacheMap, *others: CacheMap) -> None:
         device.bind_thread()
         self._device = device
-        # These references keep the memory alive, which stays registered after close() while a read is unfinished.
+        # Keep the KV caches from being freed. If a NIXL read is unfinished, their memory stays registered even after close().
         self._caches = cache, *others
         self._agent = NixlAgent(join_allocations(self._caches) if others else cache.allocations)
         self.metadata = self._agent.metadata
         self._lock = threading.Lock()
-        self._sources: dict[str, _Source] = {}  # The keys are NIXL agent names, with the least recently used first.
+        # Maps each peer's NIXL agent name to the object that runs the reads from it, least recently used peer first.
+        self._sources: dict[str, _Source] = {}
         self._is_closed = False
 
     def read(
@@ -151,8 +153,8 @@ class NixlReader:
     def _open_source(self, peer: int, name: str) -> _Source:
         if self._is_closed:
             raise CancelledByCallerError("the NIXL read was cancelled", why="the rank is shutting down")
-        # The number of connected NIXL peers is limited, so make room if this read adds one. That includes a peer that was already
-        # chosen for disconnection (is_retired): it no longer counts toward the limit, but will again once this read uses it.
+        # The number of connected NIXL peers is limited, so make room before adding one. Reusing a peer that is about to be
+        # disconnected (is_retired) counts as adding one.
         if name not in self._sources or self._sources[name].is_retired:
             self._make_room()
         source = self._sources.pop(name, None)
@@ -203,7 +205,7 @@ class _Source:
         self._has_changed = False
         self._reads: list[_Read] = []
         self._peer: Registration | None = None
-        self._posted: dict[int, _Posted] = {}  # The keys are NIXL transfer handles, oldest first.
+        self._posted: dict[int, _Posted] = {}  # The transfers that have been posted to NIXL, by handle, oldest first.
 
     def is_idle(self) -> bool:
         return not self._reads
@@ -284,7 +286,8 @@ class _Source:
             except Exception as error:
                 if self._agent.is_disconnect(error):
                     self._track(handle, read, nbytes)
-                else:  # The failed transfer's handle is leaked on purpose, because libfabric's completions refer to it.
+                else:
+                    # Do not free the failed transfer's handle, because libfabric may still deliver completions that refer to it.
                     # A READ whose posting failed halfway may still be writing. Post a second, small READ as a fence: once it
                     # completes, the first has stopped too. Ignore an error in the fence, which means that the connection is down
                     # or accepts no reads.

@@ -36,7 +36,8 @@ _BACKEND_VARIABLE = "KVFERRY_NIXL_BACKEND"
 # timeout. It is long, because a thread that wakes during a read contends with the reader for UCX's lock. libfabric's thread
 # polls, and sleeps this long when idle.
 _PROGRESS_DELAYS = {"UCX": 2_000_000, "LIBFABRIC": 100}
-# Wait for UCX's lock without spinning, and do not hold it while connecting to an unreachable host. UCX_* variables override both.
+# These settings make UCX use a mutex instead of a spinlock, and connect without blocking, so that an unreachable host does not
+# keep that lock held. UCX_* environment variables override them.
 _UCX_SETTINGS = "USE_MT_MUTEX=y,TCP_CONN_NB=y"
 # Turn off UCX's emulation of READs through host memory, which it would use without NVLink or GPUDirect RDMA. It gains nothing
 # over kvferry's own host staging, and the process being read aborts if its reader dies during an emulated READ over TCP. Without
@@ -190,7 +191,7 @@ class NixlAgent:
                 self._agent.invalidateRemoteMD(name)
 
     def prepare(self, name: str, peer: Registration, extents: Extents) -> int:
-        """Return the handle of a READ that has not started. NIXL refuses ranges that either end has not registered."""
+        """Create a NIXL READ without starting it, and return its handle. Both sides must have registered the memory ranges."""
         local = self._describe(self.registration, extents.local, extents.sizes)
         remote = self._describe(peer, extents.remote, extents.sizes)
         with self._table:
@@ -207,7 +208,7 @@ class NixlAgent:
             return bool(self._agent.getXferStatus(handle) == self._nixl.NIXL_SUCCESS)
 
     def release(self, handle: int) -> None:
-        """Free the handle of a READ that has ended. An unfinished one would go on writing."""
+        """Free the handle of a NIXL READ. Call this only after the READ has ended, because freeing does not stop its writes."""
         with self._table:
             self._agent.releaseXferReq(handle)
 

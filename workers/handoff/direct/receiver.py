@@ -75,9 +75,12 @@ class _Attempt(Struct, eq=False):
     # a test transfer of known bytes, so this is None if the attempt is itself that test.
     tokens: tuple[int, ...] | None
     number: int
-    # Whether the same load received a correct test pattern over this RDMA or NIXL path just before this attempt.
+    # Whether this RDMA or NIXL path passed a test transfer just before this attempt. If the path then fails anyway, it is
+    # suspended instead of being tested again.
     is_verified: bool
-    requests: Sources = ()  # The KV requests to the prefill ranks, before the transfer path and cache IDs are filled in.
+    # The load's original requests to the prefill ranks. The copies that are sent also name the path (RDMA or NIXL) and the ID of
+    # each rank's registered cache.
+    requests: Sources = ()
     sources: Sources = ()
     blocks: tuple[BlockId, ...] = ()
     num_cached: int = 0
@@ -398,7 +401,8 @@ class DirectReceiver:
         test transfer of known bytes.
         """
         blames_path |= may_retry
-        # The prefill rank is unreachable, so another transfer path would not help.
+        # The prefill rank is unreachable, which is not the fault of RDMA or NIXL. So do not suspend the path, and only have it
+        # tested again before its next use.
         if error.where.stage is Stage.CONNECT and not blames_path:
             attempt.chooser.trust(attempt.peers, attempt.path, None)
         elif is_path_failure(error):
