@@ -50,9 +50,8 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-# The default size of the blocks that hold byte values. Do not change it: the block size is hashed into a value's key, so stored
-# values would no longer be found. Sidecars also recognize copies of one value in pools of different block sizes by the key that
-# it has at this size.
+# The default block size for the byte strings (values) that clients store. Do not change it. It is hashed into the values' keys,
+# so stored values would no longer be found. A value's key at this size also serves as its ID across pools with other block sizes.
 _VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
@@ -292,7 +291,9 @@ class BaseClient:
             if self._transfer is not None or self._is_registering:
                 raise InvalidRequestError("this client already has a registered cache", field="cache")
             if engine.kind != Engine().kind:
-                go_first()  # The client's thread gets priority, because a serving engine keeps its cores busy.
+                # Lower the nice value of the client's event loop thread, so that hand-offs do not wait for cores that the serving
+                # engine keeps busy.
+                go_first()
             self._is_registering = True
             try:
                 direct = await open_paths(path, pages, layout, views) if is_direct else None
@@ -464,8 +465,8 @@ def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:
 def _count_slots(layout: Layout, staging_bytes: int | str, num_blocks: int) -> int:
     """Return how many host staging slots, of one block each, to allocate within ``staging_bytes``.
 
-    To avoid deadlock, the staging pool limits each transfer to 1 / MIN_SLOTS of its slots. With MIN_SLOTS times the cache's
-    ``num_blocks``, one transfer can thus carry the whole cache, so no more than that is allocated.
+    The result is capped at MIN_SLOTS * ``num_blocks``. One transfer may use 1 / MIN_SLOTS of the slots, a limit that prevents
+    deadlock, so at that cap it can already carry the whole cache.
     """
     try:
         num_slots = parse_size(str(staging_bytes)) // layout.block_bytes

@@ -135,12 +135,16 @@ class KVSpec:
             return Fingerprint(self.model, "", self.dtype_name)
         if self.model.dtype == self.dtype_name:
             return self.model
-        # The fingerprint names the KV dtype, because a layout treats all 8-bit formats as uint8.
+        # Put the KV dtype into the fingerprint, so that different FP8 formats do not match. The layout cannot tell them apart,
+        # because it treats them all as uint8.
         return replace(self.model, dtype=f"{self.model.dtype}, KV in {self.dtype_name}")
 
 
 class KeySpace:
-    """Derives the block keys of one namespace, model, shard and weight version. Stored data depends on the derivation."""
+    """Hashes tokens or callers' keys into block keys that are specific to one namespace, model, shard and weight version.
+
+    Do not change the hashing, or blocks that are already stored would no longer be found.
+    """
 
     def __init__(self, spec: KVSpec, namespace: Namespace, weight_version: str) -> None:
         self.namespace = namespace

@@ -157,7 +157,7 @@ class WeightsSession(PoolSession):
         handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
         contents = {entry.offset: state_dict[name] for name, entry in entries.items() if entry.nbytes} | {end: manifest}
         async with self._lock:
-            # Ask for twice the size, so that the next version of the weights fits beside this one.
+            # Ask for a pool of at least twice the size of these weights, so that their next version fits beside them.
             attachment = await self._make_room(handle, 2 * handle.num_blocks)
             with ExitStack() as stack:
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
@@ -173,7 +173,10 @@ class WeightsSession(PoolSession):
         return str(replace(handle, sources=(self._control,)))
 
     async def open(self, handle: Handle, stack: ExitStack) -> Weights:
-        """Fetch the weights into the pool. The caller must close ``stack`` on the event loop, also after a failure."""
+        """Fetch the weights into the sidecar's pool, and return views of them that are valid until ``stack`` is closed.
+
+        The caller must close ``stack`` on the event loop, even if this call fails.
+        """
         async with self._lock:
             return await self._open(handle, stack)
 

@@ -147,25 +147,24 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # A sender normally ends a hand-off once it has sent as many blocks as the receiver lacks. These requests ask for slices
-        # of arrays, which cannot be counted in blocks. They therefore declare that no block is missing, which selects the
-        # sender's other rule: it counts each request as 1 / num_segments of the hand-off, and attaches the hand-off's metadata to
-        # its reply.
+        # A sender normally detects the end of a hand-off by counting the blocks that it has sent. That cannot work here, because
+        # these requests are for slices of arrays. Declaring all blocks as already cached makes the sender count requests instead,
+        # each as 1 / num_segments of the hand-off. It also makes the sender attach the hand-off's metadata to its reply.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
             self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
-        # Until the last round of requests, only the senders of the first cache group are asked for KV.
+        # These senders hold arrays of the first cache group, the only group that is requested incrementally while it is being
+        # written. All other senders are asked only once, at the end.
         page_sources = {share.source for share in self._shares if not share.group}
         # Queue the batches round-robin over the sending ranks, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            # This rank's sidecar regards a hand-off as unfinished until it has forwarded the request numbered num_segments - 1.
-            # KV is requested in rounds as the senders write it, so shift the final round's numbers to give its last request that
-            # number.
+            # This rank's sidecar considers the hand-off finished once it has forwarded the request numbered num_segments - 1. So
+            # number the final requests to each sender such that the very last one gets that number.
             number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))

@@ -1,4 +1,4 @@
-"""Keeps a client's paged cache attached to its transfer pool and to the hand-off engine."""
+"""Keeps a client's paged KV cache ready for hand-offs, by maintaining its connection to the sidecar's host staging pool."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ class TransferSession(PoolSession):
         self.handoffs: set[CacheJob] = set()
         self._direct = direct
         self.copier = direct.copier if direct else Copier(open_device(pages[0]))
-        # Make the cache's device current on the event loop's thread, which frees the caller's device events even if it never
-        # submits a copy.
+        # Select the cache's GPU on this thread, the event loop's. Device events are freed here, and on a thread that still
+        # defaults to GPU 0, that could create an unwanted CUDA context.
         self.copier.device.bind_thread()
         self._address_suffix = f"/{groups.tp_rank}/{groups.tp_size}/{groups.missing:x}" if groups else ""
         pages = () if groups else pages
@@ -126,7 +126,8 @@ class TransferSession(PoolSession):
                 self.engine.use(self._link)
 
     async def open_pool(self, socket_dir: Path) -> Path:
-        # Close the previous session's gRPC channels, which would otherwise reconnect only after their backoff.
+        # If the client is reattaching after it lost the sidecar, its old gRPC channels may be waiting in reconnect backoff. Close
+        # them, so that new ones connect at once.
         await self._endpoint.close()
         pools = await self._endpoint.register(socket_dir)
         if not pools.connector:

@@ -41,7 +41,8 @@ __all__ = [
 Array: TypeAlias = Any
 """A numpy array or a torch tensor. The client's public methods also accept other frameworks' tensors that support DLPack."""
 
-# If contiguous runs are shorter than this many bytes, numpy's strided copy is faster than listing each run for the native copy.
+# A strided array is copied by kvferry's C++ extension only if its contiguous ranges have at least this many bytes. For shorter
+# ones, listing the ranges costs more than numpy's own strided copy.
 _MIN_RUN_BYTES = 512
 _BYTES_PER_THREAD = 8 << 20  # For fewer bytes, starting a copy thread costs more time than it saves.
 _MAX_THREADS = 4
@@ -94,7 +95,7 @@ def as_integers(array: Array) -> Array:
 
 
 def from_bytes(data: Bytes, dtype: str, shape: tuple[int, ...], *, as_torch: bool) -> Array:
-    """View contiguous bytes as an array."""
+    """View contiguous bytes as a numpy array of ``dtype`` and ``shape``, or as a torch tensor if ``as_torch`` is true."""
     if not as_torch:
         return data.view(get_numpy_dtype(dtype)).reshape(shape)
     import torch
@@ -142,7 +143,7 @@ class _DeviceEvent:
 
 
 def bind_thread(array: Array) -> None:
-    """Make the device of ``array`` current. Call it on one of the client's own threads, before accessing the array."""
+    """Make the device of ``array`` the calling thread's current one, as the client's background threads must before using it."""
     open_device(array).bind_thread()
 
 

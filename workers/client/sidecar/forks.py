@@ -48,7 +48,8 @@ class ForkGuard:
         if _VARIABLE not in os.environ:
             self._hazard = "gRPC was running before the first client was created" if _is_grpc_running() else ""
             os.environ[_VARIABLE] = "0"
-            # gRPC reads its environment when it is imported, and acts on it when it first starts.
+            # gRPC cached its fork-support variable when it was imported, so make it read the new value. That takes effect only if
+            # gRPC has not started yet.
             getattr(importlib.import_module("grpc._cython.cygrpc"), "reset_grpc_config_vars", lambda: None)()
         elif os.environ[_VARIABLE].lower() not in _OFF:
             self._hazard = f"{_VARIABLE} is on"

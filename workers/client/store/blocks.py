@@ -48,7 +48,8 @@ __all__ = ["MAX_KEYS", "Blocks", "Named", "StoreSession", "confirm_read", "count
 T = TypeVar("T")
 
 MAX_KEYS = 1 << 17  # The maximum number of block keys in one RPC to the sidecar, which keeps it within the message size limit.
-# A copy of this size takes about a millisecond, so it is not worth two thread switches.
+# Copies up to this size run directly on the event loop. They take about a millisecond at most, which does not justify switching
+# to a worker thread and back.
 _MAX_INLINE_BYTES = 8 << 20
 # A read that takes longer than this asks the sidecar to confirm that its blocks were still protected from eviction. The sidecar
 # drops a client that stalls for several seconds, and may then reuse the blocks.
@@ -103,9 +104,8 @@ class StoreSession(PoolSession):
     ) -> None:
         layout = replace(spec.layout, order=CROSS_LAYER)
         fingerprint = spec.fingerprint
-        # This rank describes itself to the sidecar with this WorkerInfo if it has a store pool to itself. The "unix:" address in
-        # the `target` field must be there, because the sidecar takes an empty `target` to mean that the worker allocates blocks
-        # itself, and this client needs the sidecar to allocate them.
+        # The WorkerInfo with which this rank attaches to an unshared store pool. Its `target` is set to a "unix:" address so that
+        # the sidecar allocates the blocks. By convention, a worker with an empty `target` allocates them itself.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec
@@ -125,7 +125,7 @@ class StoreSession(PoolSession):
             try:
                 await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
             except OverloadedError:
-                # Only a sidecar from a release without pool sharing refuses to open a pool that another rank is using.
+                # The sidecar refused because another rank is using the pool. That means it is too old to let ranks share a pool.
                 return False
             except PeerUnavailableError:
                 self._is_unreachable = True

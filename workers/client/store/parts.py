@@ -56,7 +56,8 @@ class PartClient(Client):
             sharing = replace(sharing, shards=tuple(formats))
         self._store = StoreSession(self._context, spec, self._namespace, replaces=True, sharing=sharing)
         self._shards = shards or ()
-        # The per-rank key salts are cached with the weight version for which they were derived.
+        # Caches (weight version, each rank's salt for hashing block keys). The salts must be derived again when the version
+        # changes.
         self._salts: tuple[str | None, list[str]] = None, []
 
     def can_write_parts(self, *, timeout: float | None = None) -> bool:

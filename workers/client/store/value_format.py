@@ -27,7 +27,7 @@ def make_value_spec(block_bytes: int) -> KVSpec:
 
 
 def hash_heads(spec: KVSpec, namespace: Namespace, keys: Iterable[str | bytes]) -> list[BlockKey]:
-    """Return the key of each value's first block in the pool of ``spec``."""
+    """Hash the caller's ``keys`` into block keys. Each identifies the first block of the value stored under that key."""
     if isinstance(keys, str | bytes):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
     root = json.dumps(["values", namespace, spec.fingerprint.to_json(), spec.block_tokens, spec.shard])

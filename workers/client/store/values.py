@@ -37,7 +37,9 @@ Parts = Sequence[Bytes]
 # Each call works on at most this many values at once, which is below the 16 that a sidecar can fetch into memory at once.
 _MAX_IN_FLIGHT = 8
 _MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
-_MAX_BULK_DELETES = 4096  # Bulk deletes use larger requests, because each request costs a pass over the disk's index.
+# The maximum number of keys per RPC when all of a client's values are deleted. It is large, because each RPC costs a pass over
+# the disk's index.
+_MAX_BULK_DELETES = 4096
 # Before the client copies a value of at least this size, it flushes its buffered RPCs, so that the sidecar serves them during the
 # copy. For a smaller copy, the overlap is not worth waking the sidecar.
 _MIN_OVERLAP_BYTES = 256 << 10
@@ -48,8 +50,8 @@ _MAX_RETRY_SECONDS = 0.25
 class Values:
     """Puts, reads and deletes byte values in the pool of ``store``. Use it only on the client's event loop.
 
-    A value spans one or more blocks, and is identified by the key of the first, its *head*. Set ``are_immutable`` if putting a
-    key again never makes its earlier value stale.
+    A value spans one or more blocks, and is identified by the key of the first, its *head*. Set ``are_immutable`` if old copies
+    of a value stay valid after another put to its key, for example because the key is a hash of the content.
     """
 
     def __init__(self, store: StoreSession) -> None:
@@ -68,11 +70,11 @@ class Values:
     ) -> None:
         """Store each value under its key in ``heads``, replacing any old value. If one is too large, none is stored.
 
-        ``key_salt`` does not affect values. It is the salt of this client's KV block keys, which operators' tools get from the
-        sidecar to look up prompts. The sidecar reports only the latest request's salt, so every write must carry it.
+        ``key_salt`` is the salt of this client's KV block keys, and is only passed on. The sidecar remembers the latest request's
+        salt so that operators can look up prompts, and a write without it would clear it.
 
-        A value's key depends on the pool's block size. If that is not the default size, ``aliases`` has the key that each value
-        would have at the default, which identifies it across pools.
+        Keys depend on the pool's block size. If that is not the default, pass as ``aliases`` the keys for the default size, by
+        which sidecars recognize the same value in different pools.
         """
         await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
@@ -157,10 +159,10 @@ class Values:
         return found
 
     async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
-        """Remove from all sidecars the values whose keys contain the tag ``marker``, except the keys in ``kept``.
+        """Delete a tenant's values from all sidecars, except the keys in ``kept``. Return how many the local sidecar had.
 
-        Returns the number that the local sidecar had. If some cannot be removed, this removes the others and then raises
-        PeerUnavailableError, which says what is left.
+        ``marker`` is the four bytes that identify the tenant within each value's key. If some values cannot be deleted, this
+        deletes the others and then raises PeerUnavailableError, which says what is left.
         """
         request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
         try:
@@ -175,9 +177,10 @@ class Values:
         return removed.num_removed
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
-        """Remove from the local sidecar the values whose keys contain the tag ``marker``, except the keys in ``kept``.
+        """Delete a tenant's values from the local sidecar only, except the keys in ``kept``.
 
-        Return their number, and whether the sidecar may have peers with further copies.
+        ``marker`` is the four bytes that identify the tenant within each value's key. Returns the number deleted, and whether the
+        sidecar may have peers with further copies.
         """
         attachment = await self._store.use()
         num_removed = 0
@@ -217,8 +220,8 @@ class Values:
     ) -> bool:
         """Write a value, or return False if the pool already has one under this key.
 
-        If ``verifies`` is true, also return False if a concurrent read brought the key's old value back into the pool while the
-        new one was being copied.
+        During the write, a concurrent read may reload the key's old value from disk or a peer, and the sidecar then keeps that
+        one. If ``verifies`` is true, this checks for that race afterwards, and returns False if the write lost it.
         """
         header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
         keys = header.list_keys(head, self._block_bytes)
@@ -232,9 +235,9 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # Check that the sidecar has accepted these blocks instead of keeping an older value. It writes a timestamp into the
-            # header of a value that it accepts, so check that first. The fallback below, looking the key up, would report a
-            # failure if another client had already replaced our value.
+            # The sidecar writes a timestamp into the header of a value that it accepts, so a timestamp proves that this write
+            # succeeded. Without one, check whether a lookup returns our blocks. That is only the fallback, because it also fails
+            # if another client has overwritten the value since.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -253,9 +256,10 @@ class Values:
     async def _read_each(
         self, heads: Sequence[BlockKey], take: Callable[[int, BlockStream, int], T], retention: float, *, copies: bool = True
     ) -> list[T | None]:
-        """Read the values with the keys ``heads``, and return the callback's result for each, or None if any block is missing.
+        """Read the stored values with the keys ``heads``, and pass each to the callback ``take``.
 
-        The callback ``take`` gets the value's index, a stream over its blocks and its size in bytes.
+        ``take`` gets the value's index in ``heads``, a stream over its blocks and its size in bytes. Returns the callback's
+        result for each value, or None for a value that has a missing block.
         """
         attachment = await self._store.use()
         results: list[T | None] = [None] * len(heads)
