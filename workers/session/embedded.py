@@ -214,7 +214,10 @@ def locate_scratch(name: str) -> Path:
 
 
 def _create_scratch(path: Path, stack: ExitStack) -> int:
-    """Create a directory that lasts until ``stack`` closes, or until all processes that have the returned descriptor are dead."""
+    """Create a temporary directory that is removed when ``stack`` closes, and return a descriptor for the sidecar to inherit.
+
+    If this process is killed instead, a watchdog removes the directory once all processes that have the descriptor have exited.
+    """
     path.mkdir(mode=0o700)
     stack.callback(shutil.rmtree, path, ignore_errors=True)
     return stack.enter_context(guard.remove_after_exit(path))

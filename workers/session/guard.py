@@ -37,10 +37,13 @@ def tie(command: Sequence[str]) -> list[str]:
 
 @contextmanager
 def remove_after_exit(directory: os.PathLike[str], *, only_sockets: bool = False) -> Iterator[int]:
-    """Yield a descriptor for children to inherit. If all processes that have it exit inside this context, remove ``directory``.
+    """Start a watchdog process that removes ``directory`` if this process and its children die inside this context.
 
-    A process outside this one's tree does that, because SGLang, vLLM and Ray shut down by sending SIGKILL to a whole tree.
-    With ``only_sockets``, it instead removes the dead sockets of a sidecar and its ranks, also after this context has ended.
+    Yields a pipe descriptor for the children to inherit. The watchdog acts once every copy of it is closed. It runs outside this
+    process tree, because SGLang, vLLM and Ray shut down by sending SIGKILL to a whole tree.
+
+    With ``only_sockets``, the watchdog keeps the directory and removes the Unix sockets in it on which no process listens. It
+    then also acts after a normal exit from the context.
     """
     theirs, ours = os.pipe()
     try:

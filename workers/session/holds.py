@@ -21,8 +21,8 @@ __all__ = ["Hold"]
 T = TypeVar("T")
 
 _RETRY_SECONDS = 0.02
-# The call timeout is longer than the 4 s that the sidecar may spend restoring blocks, and shorter than the channel's keepalive
-# timeout.
+# The timeout of RPCs that reserve, read or release blocks. It is longer than the 4 s that the sidecar may spend fetching blocks
+# from slower tiers, and shorter than the gRPC keepalive timeout.
 _CALL_SECONDS = 6.0
 # The timeout for fetching blocks from a given peer. It exceeds the sidecar's own, so that the sidecar's expires first.
 _PULL_SECONDS = 20.0
@@ -119,7 +119,7 @@ class Hold:
         return reserved.cached_blocks
 
     async def seal(self, first: int = 0, end: int | None = None) -> None:
-        """Make the written blocks from ``first`` to ``end`` visible to readers atomically, and keep them from eviction."""
+        """Atomically publish the written ``self.blocks[first:end]`` to readers. They cannot be evicted until released."""
         await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
 
     async def commit(self, first: int) -> None:

@@ -94,8 +94,8 @@ def _list_ancestors() -> list[int]:
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0
         except OSError:
-            # Return an empty list, which the caller takes as "unknown" and not as the exit of a parent process, because the error
-            # may only be a lack of file descriptors. If a parent did exit, the next poll finds changed PIDs.
+            # The error may only be a lack of file descriptors, so it does not prove that an ancestor has exited. Return [] for
+            # "unknown". The caller polls this function, and sees a real exit as changed PIDs next time.
             return []
         ancestors.append(pid)
     return ancestors

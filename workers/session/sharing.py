@@ -112,11 +112,10 @@ class Share:
         return arena[: pool_layout.pool_bytes].reshape(num_parts, -1)[self.part % num_parts]
 
     def match_pages(self, layers: list[Any], pool_layout: Layout) -> list[Any]:
-        """Split the GPU's per-layer KV arrays so that array ``i`` can be copied to or from entry ``i`` of :meth:`view_pages`.
+        """Split the GPU's per-layer KV arrays to match the arrays of the shared host pool, so that they can be copied pairwise.
 
-        That method returns this rank's memory in the host's shared store pool, normally as one array per layer, so ``layers`` is
-        returned unchanged. If the pool is ordered by KV head first, a layer's heads lie apart in it, and both lists have one
-        array per head and layer.
+        If the pool's outermost axis is the KV head, the result has one array per head and layer. Otherwise ``layers`` already
+        matches, and is returned unchanged.
         """
         if pool_layout.order[0] is not Axis.HEAD:
             return layers
