@@ -22,7 +22,7 @@ from kvferry.workers.device.pinning import split_at_chunks, split_extents
 
 __all__ = ["ADAPTERS", "CudaDevice", "TorchDevice", "copy_gathered", "export_cuda_memory"]
 
-# Bounds the temporary device buffer of a gather or scatter, because engines leave little device memory free.
+# The maximum size of the temporary GPU buffer of a gather or scatter. It is limited because engines leave little memory free.
 _MAX_BUFFER_BYTES = 16 << 20
 # The smallest range that is worth a DMA copy of its own. On an H100, batched copies are reported to reach 5 to 7 GB/s below this
 # size and 40 to 52 GB/s above it.
@@ -236,7 +236,8 @@ def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
     Raises:
         RuntimeError: cuda-bindings or the driver is missing, or the driver refuses.
     """
-    offset = address % mmap.PAGESIZE  # torch allocates whole 2 MiB pages, so rounding stays inside the allocation.
+    # Rounding the range to host pages cannot leave the GPU allocation, because torch allocates whole 2 MiB pages.
+    offset = address % mmap.PAGESIZE
     size = -(-(offset + nbytes) // mmap.PAGESIZE) * mmap.PAGESIZE
     kind = load_driver().CUmemRangeHandleType.CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD
     (fd,) = call_driver("cuMemGetHandleForAddressRange", address - offset, size, kind, 0)
@@ -332,10 +333,13 @@ def _copy_buffer(
                 target.copy_(source, non_blocking=is_contiguous)
 
 
-# The cache is large, because a client that sends KV layer by layer calls this with a different geometry for each layer.
+# Many gather plans are memoized, because a client that sends KV layer by layer needs a separate plan for each layer.
 @lru_cache(256)
 def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
-    """Return the address, row count and row size of a tensor that spans the cache, and the rows to gather from it."""
+    """Plan how one gather kernel can read all layers' pages, by viewing the whole GPU cache as a single 2-D byte tensor.
+
+    Returns that tensor's address, number of rows and bytes per row, and the indices of the rows that make up a block.
+    """
     device, strides, host, host_strides, sizes = geometry.spans
     start = int(device.min())
     row_bytes = int(np.gcd.reduce(np.concatenate([device - start, strides, sizes])))

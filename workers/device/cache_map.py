@@ -28,9 +28,8 @@ class Pieces(NamedTuple):
     Range ``i`` has ``sizes[i]`` bytes. It lies at ``offsets[i]`` in the pool, and at ``starts[i]`` in allocation number
     ``allocations[i]``.
 
-    Transfers merge bytes that are adjacent in the pool into one copy, which would be wrong across two ranges that lie apart in
-    real memory. That cannot happen to KV, because the pool has an extra block for test data, and a part of it follows each range
-    of the cache.
+    Two ranges of KV are never adjacent in the pool, because a part of an extra block, which holds test data, lies between them.
+    So a transfer that merges adjacent KV into one copy never spans two ranges.
     """
 
     offsets: Indices

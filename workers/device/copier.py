@@ -39,11 +39,14 @@ class Copier:
         self._released: list[PinnedRange] = []
 
     def download(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
-        """Copy pages to the host. ``after`` must follow the kernels that write the blocks."""
+        """Start copying pages to the host once the event ``after`` has completed. Record it after the kernels that write them."""
         return self._submit(copy, after, to_host=True)
 
     def upload(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
-        """Copy pages to the device. ``after`` must follow every kernel that uses the blocks for their previous owner."""
+        """Start copying pages to the device once the event ``after`` has completed.
+
+        Record that event after all kernels that still use the old contents of the destination blocks.
+        """
         return self._submit(copy, after, to_host=False)
 
     def wait(self, event: DeviceEvent) -> Future[None]:

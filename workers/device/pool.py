@@ -1,4 +1,4 @@
-"""Waits for staging slots on an event loop."""
+"""Lets asyncio tasks wait for free slots in the pinned host memory through which KV transfers are staged."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ class SlotTable:
         return self._num_used[Purpose.PREFETCH] <= self.num_slots - 2 * self.max_lease
 
     def count_receivable(self) -> int:
-        """Return the size of the largest receive lease that would be granted at once."""
+        """Return the largest number of staging slots that an incoming transfer could get now without waiting."""
         quota = self.num_slots - self.max_lease - self._num_used[Purpose.PREFETCH] - self._num_used[Purpose.RECEIVE]
         return 0 if self._waiting else min(quota, len(self._free))
 
@@ -90,7 +90,7 @@ class SlotTable:
         return lease
 
     def release(self, lease: Lease) -> list[Lease]:
-        """End a lease in any state, and return the leases that are granted as a result."""
+        """Free a lease's staging slots, or cancel it if it is still waiting. Return the waiting leases that now get slots."""
         self._waiting.pop(lease, None)
         self._num_used[lease.purpose] -= len(lease.slots)
         self._free += lease.slots
@@ -104,9 +104,8 @@ class SlotTable:
         for lease in self._waiting:
             if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
                 continue
-            # If too few staging slots are free, this lease and all later ones wait. That cannot deadlock. The quota on receives
-            # and prefetches leaves room for any lease that gets here, so the slots that it lacks are held by sends, which finish
-            # without needing more.
+            # Too few free slots make this lease and all later ones wait, which cannot deadlock. The quota check above ensures
+            # that the missing slots are held by outgoing transfers, and those finish without needing more slots.
             if lease.num_slots > len(self._free):
                 break
             lease.slots = tuple(self._free[: lease.num_slots])
