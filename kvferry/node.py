@@ -125,6 +125,7 @@ class NodeInfo:
         store_error: Why the attached engine cannot use the store that this sidecar was given. Set only on the primary pool.
         rdma_error: Why the sidecar sends over TCP although its host has an active RDMA port. If it may not use TCP, this starts
             with ``RDMA_REQUIRED``. Set only on the primary pool.
+        attach_error: Why the sidecar refused a rank of its engine that has not attached since. Set only on the primary pool.
     """
 
     address: NodeAddress
@@ -138,6 +139,7 @@ class NodeInfo:
     key_salt: str = ""
     store_error: str = ""
     rdma_error: str = ""
+    attach_error: str = ""
 
     @property
     def state(self) -> NodeState:

@@ -31,6 +31,7 @@ from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport
+from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
 from kvferry.kvstore.daemon.erasing.unopened import UnopenedDisks
@@ -116,6 +117,8 @@ class Sidecar:
         self._shared_stores: dict[str, str] = {}
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
+        self._refusals = AttachRefusals(self._announce)
+        self._engine_shape: tuple[int, int, bool] | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
         self._directory: Directory = EmbeddedDirectory(SystemClock())
         if config.directory:
@@ -191,9 +194,17 @@ class Sidecar:
 
         Pools are created on first use and kept, so a restarted engine finds its cached blocks.
         """
+        shape = request.tp_size, request.pp_size, request.wants_store
+        if self._engine_shape not in (None, shape):  # This engine may never attach to the pools that refused the previous one.
+            self._refusals.clear()
+        self._engine_shape = shape
+        transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
+        with self._refusals.recording(transfer):
+            return await self._ensure_rank_pools(request, transfer)
+
+    async def _ensure_rank_pools(self, request: OpenRank, transfer: str) -> RankPools:
         config = self._config
         primary = self._pools[_PRIMARY].node
-        transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
         first = request.store_rank if request.num_store_ranks else request.local_rank
         store = f"store{first}" if config.store_bytes and request.wants_store else ""
         store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
@@ -236,7 +247,8 @@ class Sidecar:
                 pool.node.min_bytes = request.min_bytes
             elif config.store_bytes:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
-                pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1, nodes)
+                with self._refusals.recording(name):
+                    pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1, nodes)
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
         if not request.num_ranks:
@@ -361,6 +373,8 @@ class Sidecar:
                     self._ordering.add_pool(node)
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
+            if not _holds_weights(name):
+                services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if is_ordered:
                 pool.loops.append(FreeMemory(cast("CachePool", node)).run)
@@ -435,8 +449,11 @@ class Sidecar:
     def _is_waiting_for_rdma(self) -> bool:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
+    def _announce(self) -> None:
+        self._pools[_PRIMARY].node.changed.set()
+
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
-        """Add the host's rack, and any reason why RDMA or the KV store is unusable, to the first pool's directory entry.
+        """Add the rack, and any reason why RDMA, the KV store or the engine is unusable, to the first pool's directory entry.
 
         Also describe the inference engine for the routers, if its rank 0 is attached here and the operator has configured its
         role or URL.
@@ -446,7 +463,7 @@ class Sidecar:
         worker = self._pools[_PRIMARY].node.worker_or_none
         causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
-        info = replace(info, rack=config.rack, rdma_error=rdma_error)
+        info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")

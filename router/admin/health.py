@@ -13,6 +13,7 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.refusals import describe_refusal
 from kvferry.types import Role
 
 __all__ = [
@@ -56,8 +57,10 @@ def describe_store_error(node: NodeInfo) -> str:
 
 
 def list_node_warnings(node: NodeInfo) -> list[str]:
-    """Return the problems that a sidecar announces although it serves."""
+    """Return the problems that a sidecar announces."""
     warnings = [describe_store_error(node)] if node.store_error else []
+    if node.attach_error:
+        warnings.append(describe_refusal(node))
     if node.rdma_error.startswith(RDMA_REQUIRED):
         warnings.append(f"{node.address.node} cannot transfer KV: {redact(node.rdma_error)}")
     elif node.rdma_error:

@@ -20,6 +20,7 @@ from kvferry.router.admin.health import describe_rejected_key, list_node_warning
 from kvferry.router.admin.watch import Answer
 from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gaps
+from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
 
@@ -41,7 +42,7 @@ def readiness(members: Registry, directory_error: KvferryError | None, others: W
         "ready": members.is_ready(),
         "whole": why is None,
         "directory_only": members.is_directory_only(),
-        "why": why,
+        "why": why and explain_with_refusal(members.nodes(), why),
         "models": {
             model: {"prefill": each.num_prefill, "decode": each.num_decode, "why": each.why or explain_pause(members, model)}
             for model, each in assess_models(members).items()

@@ -38,6 +38,7 @@ from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
+from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.evidence import Evidence
@@ -182,7 +183,9 @@ class Cluster:
             max_absence = started + _ABSENCE_SECONDS
             until = now + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
             if now >= min(until, deadline):
-                raise self._explain_unavailable(demand, failures)
+                error = self._explain_unavailable(demand, failures)
+                error.why = explain_with_refusal(self.registry.nodes(), error.why)
+                raise error
             await wait_for_event(self._changed, max(min(until, deadline) - now, 0.001))
         return flight
 

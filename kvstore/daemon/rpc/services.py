@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -19,6 +20,7 @@ from kvferry.control import (
 )
 from kvferry.errors import (
     CancelledByCallerError,
+    KvferryError,
     PeerUnavailableError,
     Reason,
     Stage,
@@ -55,6 +57,8 @@ class PoolServices:
     def __init__(self, node: BasePool, directory: Directory, channels: Channels, random: Random) -> None:
         self._node = node
         self._announcer = Announcer(directory, node.describe, node.changed)
+        # Called with None when a worker attaches, and with the error when the pool refuses one while it has no other.
+        self.on_attach: Callable[[KvferryError | None], None] = lambda error: None
         self._cache = CacheServices(node, directory, channels, random) if isinstance(node, CachePool) else None
         self._keeper = self._cache.keeper if self._cache else None
         self.migration = self._cache.migration if self._cache else None
@@ -132,17 +136,30 @@ class PoolServices:
         if self._is_stopping:
             raise self._make_stopping_error()
         if self._cache is not None and not worker.gives_blocks:
-            async with self._cache.members.attached(worker) as (session, attached):
+            async with AsyncExitStack() as stack:
+                with self._reporting_attach():
+                    session, attached = await stack.enter_async_context(self._cache.members.attached(worker))
                 self._restore_pins()
                 yield attached
                 await asyncio.shield(session.over)
             return
-        session, attached = await self._node.attach(worker)
+        with self._reporting_attach():
+            session, attached = await self._node.attach(worker)
         try:
             yield attached
             await session.over
         finally:
             self._node.detach(session)
+
+    @contextmanager
+    def _reporting_attach(self) -> Iterator[None]:
+        try:
+            yield
+        except KvferryError as error:
+            if self._node.session_or_none is None:
+                self.on_attach(error)
+            raise
+        self.on_attach(None)
 
     def _restore_pins(self) -> None:
         if self._keeper is not None:

@@ -28,6 +28,7 @@ from kvferry.router.backends.proxy.resume.moves import Mover
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.peers.messages import Route
 from kvferry.router.shared.state import HOUR
@@ -145,7 +146,8 @@ class ProxyBackend(ABC, Generic[M]):
             return 200, {"object": "list", "data": list(cards.values())}
         if refusal := next((result for result in results if result[0] < 500), None):
             return refusal
-        raise NoWorkersError("no decode instance is available", where=Where(stage=Stage.DECODE), hint="See /ready.")
+        why = explain_with_refusal(self.cluster.registry.nodes())
+        raise NoWorkersError("no decode instance is available", where=Where(stage=Stage.DECODE), why=why, hint="See /ready.")
 
     def resolve_model(self, name: str) -> str:
         """Return ``name``, or the first decode instance's base model if the request names none."""

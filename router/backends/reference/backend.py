@@ -21,6 +21,7 @@ from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.index import Index
 from kvferry.types import PROBE_PREFIX, Role
@@ -109,7 +110,10 @@ class ReferenceBackend:
         """Return the model's worker with the smallest context. Raises UnknownModelError, or NoWorkersError if there are none."""
         workers = self.list_workers()
         if not workers:
-            raise NoWorkersError("no worker has been announced yet", where=Where(stage=Stage.ADMISSION), hint="See /ready.")
+            why = explain_with_refusal(self.cluster.registry.nodes())
+            raise NoWorkersError(
+                "no worker has been announced yet", where=Where(stage=Stage.ADMISSION), why=why, hint="See /ready."
+            )
         matches = [each for each in workers if each.model == model] or [
             each for each in workers if names_directory(model, each.model_dir)
         ]
