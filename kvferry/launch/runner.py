@@ -16,7 +16,7 @@ from rich.console import Console
 
 from kvferry.common import logs
 from kvferry.common.lifeline import die_with_parent
-from kvferry.common.terminal import styled
+from kvferry.common.terminal import create_console, styled
 from kvferry.config import UpConfig
 from kvferry.launch.cluster import Cluster, ProcessSpec, directory_of, free_port, processes, run_directory
 from kvferry.launch.http import get
@@ -92,8 +92,8 @@ async def _supervise(
 
     async def serve() -> int:
         num_instances = sum(spec.name.endswith("-daemon") for spec in specs)
-        with console.status("starting the processes") as status:
-            model = await until_ready(url, lambda text: status.update(styled(text)), num_instances)
+        with _show_progress(console, "starting the processes") as show:
+            model = await until_ready(url, show, num_instances)
         return await use(RunningCluster(url, model, model_dir, directory_of(run_dir), cluster))
 
     await cluster.start()
@@ -113,6 +113,29 @@ async def _supervise(
         # A closing terminal delivers SIGHUP twice, from the shell and the kernel, so a second SIGHUP does not force the stop.
         with console.status("stopping"), _on_signal(force_stop.set, lambda: _silence(console)):
             await cluster.stop(force_stop)
+
+
+@contextlib.contextmanager
+def _show_progress(console: Console, first_step: str) -> Iterator[Callable[[str], None]]:
+    """Yield a function that shows the current step of start-up.
+
+    A terminal gets a spinner. Otherwise each new step is a plain line on standard error, because programs parse standard output.
+    """
+    if console.is_interactive:
+        with console.status(first_step) as status:
+            yield lambda step: status.update(styled(step))
+        return
+    stderr = create_console(stderr=True)
+    last_step = ""
+
+    def print_step(step: str) -> None:
+        nonlocal last_step
+        if step != last_step and not console.quiet:
+            stderr.print(f"{time.strftime('%H:%M:%S')} {step}", soft_wrap=True)
+        last_step = step
+
+    print_step(first_step)
+    yield print_step
 
 
 @contextlib.contextmanager
@@ -155,18 +178,20 @@ async def until_ready(url: str, show: Callable[[str], None], num_instances: int 
         if status == 200 and _all_healthy(ready := json.loads(body)) and len(ready.get("instances", ())) >= num_instances:
             _, models = await asyncio.to_thread(get, f"{url}/v1/models")
             return str(json.loads(models)["data"][0]["id"])
-        loading = f"loading the model and testing KV transfer between each pair{_format_probe_error(body)}"
+        loading = f"loading the model and testing KV transfer between each pair{_format_problem(body)}"
         show("starting the router" if status is None else loading)
         await asyncio.sleep(_POLL_SECONDS)
 
 
-def _format_probe_error(body: bytes) -> str:
-    """Format the first probe error in a ``/ready`` response for the status line, or return "" if there is none."""
+def _format_problem(body: bytes) -> str:
+    """Format the first probe error or warning in a ``/ready`` response for the status line, or return "" if there is none."""
     try:
-        errors = [pair["error"] for pair in json.loads(body).get("pairs", ()) if pair.get("error")]
+        ready = json.loads(body)
     except ValueError:  # The router has not started yet.
         return ""
-    return f" ({errors[0]})" if errors else ""
+    problems = [pair["error"] for pair in ready.get("pairs", ()) if pair.get("error")]
+    problems += ready.get("warnings", ())
+    return f" ({problems[0]})" if problems else ""
 
 
 def _all_healthy(ready: dict[str, Any]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -58,6 +59,11 @@ REFUSALS: dict[str, Callable[[Path], Refusal]] = {
 }
 
 
+def _list_errors(stderr: str) -> list[str]:
+    """Return the lines other than those that show the progress of start-up."""
+    return [line for line in stderr.splitlines() if line.strip() and not re.match(r"[\d:]{8} (starting|loading) the ", line)]
+
+
 def _file(directory: Path) -> Path:
     path = directory / "file"
     path.write_text("")
@@ -71,7 +77,7 @@ def test_up_refuses_bad_options_in_one_line_and_leaves_nothing(name: str, tmp_pa
     refusal = REFUSALS[name](tmp_path)
     done = run_up(["--port=0", *refusal.arguments], env={MARK: str(tmp_path)})
     assert done.returncode == 2, done
-    lines = [line for line in done.stderr.splitlines() if line.strip()]
+    lines = _list_errors(done.stderr)
     assert len(lines) == 1, done.stderr
     assert lines[0].startswith("kvferry: ")
     for part in refusal.says:
@@ -102,7 +108,7 @@ def test_refuses_an_arena_larger_than_dev_shm(size: str, tmp_path: Path) -> None
     assert "64.0 MiB" in done.stderr
     assert "/dev/shm" in done.stderr
     assert "--pool-bytes" in done.stderr
-    assert len(done.stderr.strip().splitlines()) == 1
+    assert len(_list_errors(done.stderr)) == 1
     assert done.stdout.strip() == "", "nothing is left in /dev/shm"
 
 
