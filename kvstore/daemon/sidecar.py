@@ -80,7 +80,7 @@ _STOP_SECONDS = 0.5
 # The time for writing cached blocks to the disk and object tiers at shutdown. A client or engine that started its own sidecar
 # kills it if stopping takes twice this long, so this leaves time for the rest of the shutdown.
 _FLUSH_SECONDS = 5.0
-# Idle time after which a channel to a peer is closed. It is longer than any call.
+# A gRPC channel to a peer is closed after this long without use. No RPC lasts this long, so none is cut off.
 _IDLE_SECONDS = 600.0
 _DEFAULT_ENGINE_PORT = "8000"
 
@@ -277,11 +277,13 @@ class Sidecar:
     async def _ensure_store(
         self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
     ) -> _Pool:
-        """Return the store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
+        """Return the KV store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
 
-        ``rank`` and ``local_rank`` are those of the first rank. ``is_only`` says that this is the sidecar's only store pool. Such
-        a pool also takes over any existing ``rankN`` disk directories beyond its ``num_ranks`` ranks, which would otherwise go
-        unused. They can exist because vLLM may not report how many engines share the sidecar, which makes ``num_ranks`` too low.
+        ``rank`` and ``local_rank`` are the global and host-local numbers of the first of those ranks.
+
+        Set ``is_only`` if the sidecar has no other store pool. The pool then also uses the existing disk directories of higher
+        local ranks (``rankN``). They would otherwise go unused when ``num_ranks`` is too low, which happens if vLLM does not
+        report how many engines share the sidecar.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -468,9 +470,9 @@ class Sidecar:
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         if rank.rank or not (config.role or config.engine_url):
-            # Routers reach an engine through the sidecar of its first rank, so only that one lists the engine in the directory.
-            # For any other rank, set the entry's ``sidecar`` field, which marks the pool as part of such an engine. Routers would
-            # otherwise take it for a separate instance whose worker has yet to attach.
+            # Only the sidecar of an engine's first rank advertises that engine to the routers. For the other ranks, set the
+            # directory entry's ``sidecar`` field, which tells routers that the pool belongs to an engine listed elsewhere. They
+            # would otherwise take it for a separate instance that is still starting.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
         if url == NO_ENGINE_URL:

@@ -216,6 +216,6 @@ async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterat
     except BaseException:
         store.release(owner)
         raise
-    # Defer the release of the blocks, so that the engine first gets the end of this stream, which tells it that the KV has
-    # arrived. The release still runs before any RPC that the engine sends in response.
+    # The engine learns that its KV has arrived when this RPC stream ends, so end the stream first and release the sidecar's
+    # reservation of the blocks afterwards. call_soon still runs the release before the engine's next RPC.
     asyncio.get_running_loop().call_soon(store.release, owner)
