@@ -44,9 +44,11 @@ class KvFormat:
         if self.engine == VLLM and self.fingerprint and other.fingerprint:
             theirs.pop("block_size", None)
         found += [FieldDifference(name, ours, theirs[name]) for name, ours in self.settings if theirs.get(name, ours) != ours]
-        return (
-            LayoutMismatchError(what, why=render_differences(found), hint="Start both with the same settings.") if found else None
-        )
+        if not found:
+            return None
+        is_lagging = all(each.field == "weight_version" for each in found)
+        hint = "Give both the same weight update." if is_lagging else "Start both with the same settings."
+        return LayoutMismatchError(what, why=render_differences(found), hint=hint)
 
 
 @dataclass(frozen=True, slots=True)

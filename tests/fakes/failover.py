@@ -68,6 +68,7 @@ class Cutter:
             self.num_offers += "addresses" in headers["x-kvferry-trail"]
         async with self._session.request(request.method, url, data=await request.read(), headers=headers) as source:
             headers = {"content-type": source.content_type, **self._select(source.headers)}
+            headers.pop("x-kvferry-weights", None)  # As just after an update, only the engines can tell that weights differ.
             if self.is_leaving:
                 headers["x-kvferry-features"] = f"{headers.get('x-kvferry-features', 'resume')}, leaving"
             if source.content_type != "text/event-stream":

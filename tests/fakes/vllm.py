@@ -54,6 +54,7 @@ class FakeVllm:
         started: Set when the prefill with a transfer ID starts. Shared by all servers.
         num_blocks: The size of the KV cache that the metrics report, if any.
         paused: What /is_paused reports, or None if the development routes are off.
+        weights: The header with the weight status, if /health has one.
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
         loses: Every hand-off to this server fails, and it recomputes the prompt.
         unreachable: Every hand-off from this server fails.
@@ -71,6 +72,7 @@ class FakeVllm:
     started: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
     num_blocks: int = 0
     paused: bool | None = None
+    weights: str = ""
     connector: str = ""
     models: tuple[str, ...] = ("m",)
     adapters: tuple[str, ...] = ()
@@ -107,6 +109,8 @@ class FakeVllm:
             num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
             metrics = format_metrics(self.steps, self.block_size, self.fetched, self.lost, self.num_blocks)
             return web.Response(text=metrics + num_cut)
+        if self.weights and request.path == "/health":
+            return web.Response(headers={"x-kvferry-weights": self.weights})
         if self.can_resume and request.path == "/health":
             return web.Response(headers={FEATURES_HEADER: Feature.RESUME})
         if self.cache_log and request.path == "/health":

@@ -45,16 +45,3 @@ async def engines(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
     python = OTHER_PYTHON if request.param == "qwen3" else PYTHON  # The older release has the V1 model runner.
     async with pair(python or PYTHON, model, folder, as_on_gpu=as_on_gpu) as both:
         yield both
-
-
-@pytest.fixture
-def first_in_module():
-    """Run the test before the others of its module, which change their shared engines irreversibly."""
-
-
-def pytest_collection_finish(session):
-    items = session.items
-    for item in [each for each in items if "first_in_module" in getattr(each, "fixturenames", ())]:
-        start = next(index for index, each in enumerate(items) if each.path == item.path)
-        items.remove(item)
-        items.insert(start, item)

@@ -21,6 +21,7 @@ from tests.fakes.cluster import stream_events
 from tests.fakes.failover import Cutter, merge
 from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
 from tests.fakes.verify import ADMIN_KEY, audit, get_place, select, verify
+from tests.support.daemons import eventually
 from tests.support.tiny_models import add_tool_calls
 from tests.system.e2e.cluster_process import wait_until
 from tests.system.ui.dashboard import open_dashboard
@@ -69,6 +70,20 @@ async def clear_cache(instance):
     """Leave the instance's KV only in its store."""
     await instance.wait_until_free()
     await instance.reset_prefix_cache()
+
+
+async def name_weights(pair, version):
+    """Give both instances a weight version in turn, and wait until the router has seen each change."""
+
+    async def is_degraded():
+        return "incompatible" in ((await pair.router.http.get("/ready")).json()["why"] or "")
+
+    await pair.prefill.rpc("kvferry_set_weight_version", version=version)
+    await eventually(is_degraded, "the router reports the lagging instance", 60)
+    await pair.decode.rpc("kvferry_set_weight_version", version=version)
+    await clear_cache(pair.prefill)
+    await clear_cache(pair.decode)
+    await wait_for_handoffs(pair.router, pair.decode)
 
 
 @pytest.mark.vllm_ci
@@ -177,8 +192,6 @@ async def test_resuming_instance_adopts_the_original_prompt_max_tokens_and_sampl
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-# Other tests give the weights a version. The router notices only the change from a checkpoint, not that between two versions.
-@pytest.mark.usefixtures("first_in_module")
 async def test_causes_of_provoked_cache_misses_appear_in_sdk_responses_and_the_dashboard(pair):
     admin = {"authorization": f"Bearer {ADMIN_KEY}"}
 
@@ -192,6 +205,9 @@ async def test_causes_of_provoked_cache_misses_appear_in_sdk_responses_and_the_d
         await plant_changes(caller)
         return chat, first
 
+    # The first change may be from a checkpoint, which the router can see in the fingerprint before it reads the version.
+    await name_weights(pair, "first")
+    await name_weights(pair, "second")
     async with calling(pair.router.http.base_url, 64) as callers:
         sent = await asyncio.gather(*map(plant, callers))
         assert "other_tenant" in await list_causes(admin)
@@ -206,10 +222,7 @@ async def test_causes_of_provoked_cache_misses_appear_in_sdk_responses_and_the_d
             evicted = await pair.router.http.post("/admin/api/EvictPrefix", json={"prefix": prefix}, headers=admin)
             assert evicted.status_code in (200, 404), "the store may have needed the room already"
             await caller.expect(chat, first, "evicted", "unavailable", None)
-        for instance in (pair.prefill, pair.decode):
-            await instance.rpc("kvferry_set_weight_version", version="planted")
-            await clear_cache(instance)
-        await wait_for_handoffs(pair.router, pair.decode)
+        await name_weights(pair, "planted")
         for caller, (chat, first) in zip(callers, sent, strict=True):
             await caller.expect(chat, first, "weights_changed", "model_changed", None)
     assert [len(caller.planted) for caller in callers] == [12, 12]

@@ -49,12 +49,23 @@ async def fleet(shared_fleet):
         await server.reload(shared_fleet.old)
         await server.generate([[1]])
         await eventually(lambda server=server: all_free(server.sidecar), "no block has leaked")
+    await wait_until_paired(shared_fleet)
+
+
+async def wait_until_paired(fleet):
+    """Wait for the router's next health check if its last one came between the updates of the two instances."""
+
+    async def is_paired():
+        return "incompatible" not in ((await fleet.router.http.get("/ready")).json()["why"] or "")
+
+    await eventually(is_paired, "the router sees equal weight versions", 30)
 
 
 async def assert_shares_kv(fleet, checkpoint, prompts):
     """The pair returns the checkpoint's tokens through hand-offs: first computed, then from the store."""
     expected = expected_tokens(checkpoint, prompts)
     for num_fetched in (0, len(prompts)):
+        await wait_until_paired(fleet)
         async with fleet.decode.counts(received=len(prompts), lost=0), fleet.prefill.counts(fetched=num_fetched):
             assert await fleet.router.generate(prompts) == expected
         for server in fleet.pair:

@@ -49,7 +49,7 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         pair = await deployment.start_pair(tiny_llama(tmp_path / "step-0", head_dim=32), "--enable-lora", "--enable-lora")
-        _, decode = pair
+        prefill, decode = pair
         router = await deployment.start_router(decode)
 
         async def is_whole():
@@ -73,6 +73,19 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
         await update_in_turn(reload.replace("/models", str(tmp_path)))
         await check_serves(reloaded)
 
+        async def wait_for_reason(text):
+            async def is_given():
+                return text in (await router.http.get("/ready")).text
+
+            await eventually(is_given, f"/ready says {text}", 60)
+
+        await run_on_each([prefill], reload.replace("/models", str(tmp_path / "missing")), '{"error"')
+        await wait_for_reason("reload_weights raised")
+        assert await router.generate(prompts) == expected_tokens(reloaded, prompts)
+        await prefill.reload(reloaded)
+        await decode.reset_prefix_cache()
+        await check_serves(reloaded)
+
         merged = make_adapter(reloaded, tmp_path / "v2", seed=1)
         await run_on_each(pair, load.replace("/adapters", str(tmp_path)), "Success")
         await check_serves(merged, model="tuned-v2")
@@ -81,6 +94,9 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
         await update_in_turn(set_version)
         await check_serves(reloaded)
         assert "weights identified by version: run-7/step-1" in decode.log.read_text()
+
+        await prefill.rpc("kvferry_set_weight_version", version="run-7/step-2")
+        await wait_for_reason("run-7/step-2 here, version:run-7/step-1 there")
 
         trained = tiny_llama(tmp_path / "step-300", 2, head_dim=32)
         await asyncio.to_thread(publish_from_trainer, pair, trained)

@@ -48,6 +48,7 @@ from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.shutdown import guard_engine_core, guard_worker
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
+from kvferry.workers.vllm.compat.weight_status import serve_weight_status
 from kvferry.workers.vllm.constraints import find_store_obstacle, needs_staging, require_supported
 from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.first_token.messages import StepTokens
@@ -208,6 +209,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             # only in the output of a step. A request scheduled before that would be labelled with the old weights, and the ranks
             # would fail its hand-off because of the mismatch.
             watch_weight_rpcs(self._scheduler.weights.request_check)
+            serve_weight_status(self._scheduler.weights, accepts_any_version=sibling is not None)
             if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)
             if self.is_on_gpu(vllm_config):

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Self
 from pydantic_core import from_json
 
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
+from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
@@ -82,6 +83,7 @@ class ProxyMonitor:
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
         self.weights: object = None
+        self._weight_version = ""
         self._listed_at = -math.inf
         self._cluster = cluster
         self._feed_refused_at = -math.inf
@@ -195,5 +197,9 @@ class ProxyMonitor:
     def _update(self, **changes: Any) -> None:
         if any(getattr(self.instance, name) != value for name, value in changes.items()):
             self.instance = replace(self.instance, **changes)
-        self.weights = dict(self.instance.kv_format.settings).get("weight_version") or self.instance.kv_format.fingerprint
+        fingerprint = self.instance.kv_format.fingerprint
+        if fingerprint and self._weight_version == CHECKPOINT_VERSION:
+            self.weights = fingerprint
+        else:
+            self.weights = self._weight_version or fingerprint
         self._cluster.registry.update_instance(self.instance, self._cluster.clock.now())

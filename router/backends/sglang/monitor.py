@@ -156,7 +156,8 @@ class Monitor(ProxyMonitor):
     async def _read_weights(self) -> None:
         info = await self._get("/model_info")
         registry = self._cluster.registry
-        version = "weight_version", str(info["weight_version"])
+        self._weight_version = str(info["weight_version"])
+        version = "weight_version", self._weight_version
         if self._settings:
             self._update(kv_format=replace(self.instance.kv_format, settings=(*self._settings, version)))
         was_unidentified = bool(self._unidentified)

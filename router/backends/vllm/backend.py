@@ -71,8 +71,9 @@ class VllmBackend(ProxyBackend[Monitor]):
         monitor = self.monitors[pair.decode.name]
         record = self.cluster.registry.records.get(pair.decode.name)
         is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
+        follows_load = self._is_predictive or is_shared
         try:
-            await monitor.check(follows_events=self.history is not None, follows_load=self._is_predictive or is_shared)
+            await monitor.check(follows_events=self.history is not None, follows_load=follows_load, fleet=self.monitors.values())
         except PeerUnavailableError:
             self.overlap.forget(pair.decode.name)
             raise

@@ -13,7 +13,7 @@ import contextlib
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,7 +21,8 @@ from typing import Any
 from pydantic_core import from_json, to_json
 
 from kvferry.common.protocol.trails import Feature
-from kvferry.errors import OverloadedError, PeerUnavailableError, Where
+from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
+from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
@@ -95,6 +96,8 @@ class Monitor(ProxyMonitor):
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
         self._progress: list[bytes] = []
+        self._update_failure = ""  # How a weight update has left the engine unusable. Even a canary could crash it then.
+        self._weights_read_at = -math.inf
 
     def close(self) -> None:
         if self._adopted is not None:
@@ -159,6 +162,8 @@ class Monitor(ProxyMonitor):
 
         ``/health`` stays 200 until the engine process has exited. Until then, it rejects or ignores whatever it is sent.
         """
+        if self._update_failure:
+            return False
         try:
             async with running_timeout(_CANARY_SECONDS):
                 if self._can_pause and _PAUSED.search((await self.client.fetch("/is_paused"))[1]):
@@ -167,8 +172,8 @@ class Monitor(ProxyMonitor):
         except (TimeoutError, PeerUnavailableError):
             return True
 
-    async def check(self, *, follows_events: bool, follows_load: bool = False) -> None:
-        """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
+    async def check(self, *, follows_events: bool, follows_load: bool = False, fleet: Collection[Monitor] = ()) -> None:
+        """Run one health check. Raises PeerUnavailableError if the instance is down, hung or without usable weights."""
         where = Where(peer=self.client.name)
         now = self._cluster.clock.now
         # After a failure it may restart with other settings.
@@ -182,13 +187,14 @@ class Monitor(ProxyMonitor):
         was_down = self._is_down
         self._is_frozen = False
         self._is_down = False
-        if is_overdue and not (self._is_paused or is_frozen or was_down):
+        if is_overdue and not (self._is_paused or is_frozen or was_down or self._update_failure):
             with contextlib.suppress(PeerUnavailableError):
                 await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with running_timeout(_CHECK_SECONDS):
                 health, headers, _ = await self.client.fetch_with_headers("/health")
                 self._read_features(headers)
+                await self._read_weights(headers, fleet)
                 if self._take_listing_turn() or health >= 300:
                     await self._check_models(health)
                 if follows_events:
@@ -218,7 +224,60 @@ class Monitor(ProxyMonitor):
                 self._check_progress()
             raise StoppingError("the vLLM engine is shutting down", where=where)
         self._next_scrape = next_scrape
+        self._check_weights()
         self._check_progress()
+
+    async def _read_weights(self, headers: Mapping[str, str], fleet: Collection[Monitor]) -> None:
+        """Apply the instance's weight status. If it is the first to show a new version, read that of its peers too.
+
+        A trainer updates all instances at once, so they would otherwise seem incompatible until each has had its next check.
+        """
+        status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
+        received_at = self._cluster.clock.now()
+        has_changed = self._weights_read_at > -math.inf and status.version not in ("", self._weight_version)
+        if has_changed and not status.failure:
+            model = self.instance.models[0]
+            peers = [each for each in fleet if each is not self and each._weight_version and model in each.instance.models]
+            if all(peer._weight_version != status.version for peer in peers):
+                statuses = await asyncio.gather(*(peer._fetch_weights() for peer in peers))
+                for peer, theirs in zip(peers, statuses, strict=True):
+                    peer._apply_weights(theirs, received_at)
+        self._apply_weights(status, received_at)
+
+    async def _fetch_weights(self) -> WeightStatus:
+        with contextlib.suppress(TimeoutError, KvferryError):
+            async with running_timeout(DIAGNOSIS_SECONDS):
+                _, headers, _ = await self.client.fetch_with_headers("/health")
+            return parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
+        return WeightStatus(age_seconds=None)
+
+    def _apply_weights(self, status: WeightStatus, received_at: float) -> None:
+        if status.age_seconds is None:
+            return
+        read_at = received_at - max(status.age_seconds, 0)
+        if read_at < self._weights_read_at:  # Another of the instance's API servers has given a newer status.
+            return
+        self._weights_read_at = read_at
+        self._update_failure = status.failure
+        self._weight_version = status.version
+        self._update_setting("weight_version", "" if status.accepts_any_version else status.version)
+
+    def _check_weights(self) -> None:
+        """Raise PeerUnavailableError if a weight update has failed, and let the requests that wait for the engine move."""
+        if not self._update_failure:
+            return
+        self.note_return()  # It gets no canaries, so this time is no evidence of a hang.
+        hint = "The instance's log names the cause. Repeat the update, or restart the instance."
+        where = Where(peer=self.client.name)
+        error = PeerUnavailableError("a weight update failed", where=where, why=self._update_failure, hint=hint)
+        self._cluster.report_stall(self.client.name, error)
+        raise error
+
+    def _update_setting(self, name: str, value: str) -> None:
+        """Record a setting that both sides of a hand-off must share. An empty value is unknown, and matches any other."""
+        settings = dict(self.instance.kv_format.settings) | {name: value}
+        known = tuple((key, each) for key, each in sorted(settings.items()) if each)
+        self._update(kv_format=replace(self.instance.kv_format, settings=known))
 
     async def _check_models(self, health: int) -> None:
         listing, _ = await self.list_models(self.client.key.get_headers())
@@ -248,7 +307,7 @@ class Monitor(ProxyMonitor):
 
         Otherwise an updated instance that gets no requests because of its old fingerprint would never return to service.
         """
-        is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key)
+        is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key or self._update_failure)
         if is_idle and self._cluster.clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
             await self._send_canary()
 
@@ -306,8 +365,7 @@ class Monitor(ProxyMonitor):
         self.dp_ranks = sorted(loads)
         self._report_load([loads[rank] for rank in self.dp_ranks], capacity)
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
-        settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
-        self._update(kv_format=replace(self.instance.kv_format, settings=settings))
+        self._update_setting("block_size", block_size[1].decode() if handoffs and block_size else "")
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
         self.handoffs.set_totals(received, lost)
 

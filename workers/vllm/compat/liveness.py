@@ -30,15 +30,19 @@ def add_liveness(app: App, client: Any, servers: ServerGroup) -> App:
         return app
     from vllm import envs
 
-    return LivenessMiddleware(app, servers, partial(_ping, client.engine_core), envs.VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS)
+    ping = partial(call_cores, client.engine_core, "is_scheduler_paused")
+    return LivenessMiddleware(app, servers, ping, envs.VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS)
 
 
-async def _ping(cores: Any) -> None:
-    await asyncio.gather(*(_ping_core(cores, engine) for engine in cores.core_engines))
+async def call_cores(cores: Any, method: str) -> list[Any]:
+    """Call ``method`` on each engine core of the ``AsyncMPClient``, and return the results of the calls that succeed."""
+    results = await asyncio.gather(*(_call_core(cores, method, engine) for engine in cores.core_engines))
+    return [each for each in results if each is not None and not isinstance(each, BaseException)]
 
 
-async def _ping_core(cores: Any, engine: bytes) -> None:
-    call = asyncio.gather(cores._call_utility_async("is_scheduler_paused", engine=engine), return_exceptions=True)
+async def _call_core(cores: Any, method: str, engine: bytes) -> Any:
+    call = asyncio.gather(cores._call_utility_async(method, engine=engine), return_exceptions=True)
     # Stop waiting for an engine that has been scaled down, because it will never respond.
     while not call.done() and engine in cores.core_engines:
         await asyncio.wait([call], timeout=1)
+    return call.result()[0] if call.done() else None

@@ -26,6 +26,7 @@ from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.copies import WeightLabels
 from kvferry.workers.vllm.identity.fingerprint import hash_model_settings
 from kvferry.workers.vllm.identity.inputs import Adapters
+from kvferry.workers.vllm.identity.status import RankStatus
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, WeightView, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
@@ -35,6 +36,8 @@ __all__ = ["WeightWatcher", "tensor_checksum"]
 # The weight transfer backends whose updates can be checksummed, because they pass every tensor through the model's load_weights.
 # They bypass it if vLLM's ``use_load_plan`` is set.
 _OBSERVABLE_BACKENDS = frozenset({"inproc", "ipc", "nccl", "sparse_nccl"})
+_MODEL = "model"
+_DRAFT = "draft model"
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
 # Tensors are checksummed in chunks of this size, because a chunk needs twice its size in temporary device memory.
@@ -76,6 +79,10 @@ class WeightWatcher:
         self._may_have_changed = False
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
+        self._failures: dict[str, str] = {}  # How an update has left the model or the draft model unusable.
+        self._session_target: str | None = None  # Which of the two update_weights writes to.
+        self._num_loads = 0
+        self._num_initial_placeholders = self._count_placeholders()
         self._num_adapter_swaps = 0
         self._is_reported = True
         self.revision = self.checkpoints.initial_revision
@@ -92,11 +99,14 @@ class WeightWatcher:
             compile_or_warm_up_model=self._warm_up,
             reload_weights=self._reload,
             start_weight_update=self._start_session,
+            start_draft_weight_update=self._start_draft_session,
+            update_weights=self._continue_session,
             finish_weight_update=self._finish_session,
             sleep=self._sleep,
             wake_up=self._wake_up,
         )
         worker.kvferry_set_weight_version = self.set_version
+        worker.kvferry_get_weight_status = self._get_status
 
     def start(self) -> WeightReport:
         """Return the weight report for vLLM's handshake. vLLM repeats the handshake after waking, possibly with new weights."""
@@ -122,7 +132,22 @@ class WeightWatcher:
     def set_version(self, version: object) -> None:
         """Name the weights that are loaded now. Operators call this as the worker RPC ``kvferry_set_weight_version``."""
         self._replace_identity(WeightIdentity(Origin.VERSION, parse_weight_version(version)))
+        if _MODEL in self._failures and not self._lacks_parameters():
+            del self._failures[_MODEL]
         self._end_update()
+
+    def _get_status(self) -> RankStatus:
+        # An outdated identity could keep requests away, and with them the step that would bring it up to date.
+        is_outdated = self._in_session or bool(self._update.checksums)
+        identity = unknown("a weight update has yet to be identified") if is_outdated else self._history.identity
+        return RankStatus(identity, "; ".join(self._failures.values()))
+
+    def _count_placeholders(self) -> int:
+        return sum(tensor.is_meta for _, tensor in self._model.named_parameters())
+
+    def _lacks_parameters(self) -> bool:
+        """Return whether an update has replaced parameters with meta tensors. vLLM does not restore them if it fails."""
+        return self._count_placeholders() > self._num_initial_placeholders
 
     def _advance(self, num_checks: int) -> None:
         self._may_have_changed = False
@@ -199,6 +224,18 @@ class WeightWatcher:
             self._replace_identity(unknown("a weight update failed"))
             raise
 
+    @contextmanager
+    def _recording_failure(self, method: str, target: str | None, *, may_have_written: bool) -> Iterator[None]:
+        """Mark ``target`` as unusable if the call fails, unless vLLM has rejected the update before touching the weights."""
+        num_loads = self._num_loads
+        try:
+            yield
+        except BaseException as error:
+            if target and (may_have_written or self._num_loads > num_loads or self._lacks_parameters()):
+                # The error's message is left out, because /health needs no API key.
+                self._failures[target] = f"{method} raised {type(error).__name__} and left the {target} incomplete"
+            raise
+
     def _end_update(self) -> None:
         """Publish the new weight identity without waiting for a step.
 
@@ -246,9 +283,12 @@ class WeightWatcher:
         # it.
         self._identify()
         started_ns = time.time_ns()
-        with self._changing_weights():
+        recording = self._recording_failure("reload_weights", _MODEL, may_have_written=not is_checkpoint_format)
+        with recording, self._changing_weights():
             others |= {"weights_iterator": weights_iterator, "weights_path": weights_path}
             reload(is_checkpoint_format=is_checkpoint_format, **others)
+        self._failures.pop(_MODEL, None)
+        self._session_target = None
         if not is_checkpoint_format:
             self._replace_identity(unknown("the weights were reloaded in kernel format"))
         elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):
@@ -260,7 +300,9 @@ class WeightWatcher:
     def _start_session(self, start: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         self._identify()
         self._may_have_changed = True
-        start(*args, **kwargs)
+        with self._recording_failure("start_weight_update", _MODEL, may_have_written=False):
+            start(*args, **kwargs)
+        self._session_target = _MODEL
         backend = self._engine.weight_transfer_config.backend
         if self._in_session:
             self._replace_identity(unknown("a weight update failed"))
@@ -270,7 +312,22 @@ class WeightWatcher:
             self._replace_identity(unknown("the weight update uses a load plan, which writes to parameters directly"))
         self._in_session = True
 
+    def _start_draft_session(self, start: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        start(*args, **kwargs)
+        self._session_target = _DRAFT
+
+    def _continue_session(self, update: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._recording_failure("update_weights", self._session_target, may_have_written=True):
+            return self._run_unobserved(update, *args, **kwargs)
+
     def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        with self._recording_failure("finish_weight_update", self._session_target, may_have_written=True):
+            self._finish_and_identify(finish, *args, **kwargs)
+        if self._session_target:
+            self._failures.pop(self._session_target, None)
+        self._session_target = None
+
+    def _finish_and_identify(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not self._in_session:
             # If finish_weight_update comes without a preceding start_weight_update, the update was to the speculative draft
             # model. The weights keep their identity, because a draft model cannot change the output.
@@ -287,6 +344,7 @@ class WeightWatcher:
         self._end_update()
 
     def _load(self, load: Callable[..., Any], /, weights: Iterable[tuple[str, torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+        self._num_loads += 1
         with self._changing_weights():
             recorded = map(self._record, weights)
             loaded = load(list(recorded) if isinstance(weights, list | tuple) else recorded, *args, **kwargs)

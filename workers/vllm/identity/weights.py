@@ -195,14 +195,15 @@ class EngineWeights:
         self._reports.update((report.rank, report) for report in reports)
         latest = [self._reports[rank] for rank in sorted(self._reports)]
         self.view = WeightView(tuple(report.sequence for report in latest), self.view.num_checks)
-        self.identity = _combine([report.identity for report in latest])
+        self.identity = combine_identities([report.identity for report in latest])
         return self._content() != before
 
     def _content(self) -> tuple[WeightIdentity, int]:
         return self.identity, sum(report.num_adapter_swaps for report in self._reports.values())
 
 
-def _combine(identities: list[WeightIdentity]) -> WeightIdentity:
+def combine_identities(identities: list[WeightIdentity]) -> WeightIdentity:
+    """Return the identity of an engine's weights, given those of its ranks in order."""
     for identity in identities:
         if identity.origin is Origin.UNKNOWN:
             return identity

@@ -16,6 +16,7 @@ from kvferry.workers.vllm.compat.discarding import skip_discarded_output
 from kvferry.workers.vllm.compat.liveness import add_liveness
 from kvferry.workers.vllm.compat.resume import list_connectors
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
+from kvferry.workers.vllm.compat.weight_status import add_weight_status
 from kvferry.workers.vllm.server.relaying import Relay
 from kvferry.workers.vllm.server.shutdown import delay_shutdown
 
@@ -48,6 +49,7 @@ class ServerMiddleware:
         app = self._app
         if client is not None:
             app = add_liveness(TokenizeTimer(app, client, "generate"), client, servers)
+            app = add_weight_status(app, client)
         resume = ResumeMiddleware(app, self._adapter, servers)
         if client is None:
             return resume

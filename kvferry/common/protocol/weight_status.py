@@ -1,0 +1,39 @@
+"""What a vLLM instance tells routers about its weights, in a header of its responses to ``/health``."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+
+WEIGHTS_HEADER = "x-kvferry-weights"
+CHECKPOINT_VERSION = "kvferry:checkpoint"
+"""The version of all weights that come from checkpoint files. The fingerprint tells those apart."""
+
+
+class WeightStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of an instance's weights.
+
+    Attributes:
+        version: Tells apart weights that have the same fingerprint, like SGLang's ``weight_version``. Empty if it is unknown.
+        failure: How an update has left the model unusable, if one has.
+        accepts_any_version: Another connector does the hand-offs, and does not compare versions.
+        age_seconds: How long ago the engine reported this, or None if it has yet to report.
+    """
+
+    version: str = ""
+    failure: str = ""
+    accepts_any_version: bool = False
+    age_seconds: float | None = 0.0
+
+    def encode(self) -> str:
+        """Return JSON in ASCII, as a header needs."""
+        return json.dumps(msgspec.to_builtins(self))
+
+
+def parse_weight_status(text: str) -> WeightStatus:
+    """Parse the header. If it is malformed or empty, as with an earlier release, nothing is known about the weights."""
+    try:
+        return msgspec.json.decode(text, type=WeightStatus)
+    except (msgspec.DecodeError, UnicodeError):
+        return WeightStatus()

@@ -1,0 +1,65 @@
+"""How the router follows vLLM's weight versions and failed updates. tests/vllm/test_weights_guide.py uses real engines."""
+
+import asyncio
+
+import pytest
+
+from kvferry.common.protocol.weight_status import WeightStatus
+from tests.fakes.cluster import eventually
+from tests.fakes.vllm import vllm_cluster
+
+OLD = WeightStatus("step-1").encode()
+NEW = WeightStatus("step-2").encode()
+FAILED = WeightStatus(failure="reload_weights raised OSError").encode()
+
+
+@pytest.fixture(autouse=True)
+def _frequent_checks(monkeypatch):
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.05)
+
+
+async def test_lagging_instance_is_reported_and_gets_no_handoffs_until_it_is_updated():
+    async with vllm_cluster([{"weights": OLD}], [{"weights": OLD}]) as router:
+        [decode] = router.decode
+        router.prefill[0].weights = NEW
+        await router.until(lambda body: "weight_version: step-2 here, step-1 there" in str(body["why"]))
+        assert (await router.ask()).status_code == 200
+        assert decode.fetched == 0
+        decode.weights = NEW
+        await router.until(lambda body: body["whole"])
+        await router.ask()
+        assert decode.fetched == 1
+
+
+async def test_first_check_after_a_fleet_wide_update_reads_every_version_and_outdated_reports_are_ignored():
+    async with vllm_cluster([{"weights": OLD}], [{"weights": OLD}]) as router:
+        monitors = list(router.cluster.router.backend.vllm.monitors.values())
+        for header in (NEW, WeightStatus("step-1", age_seconds=600).encode(), WeightStatus(age_seconds=None).encode()):
+            router.prefill[0].weights = header
+            router.decode[0].weights = header
+            await monitors[0].check(follows_events=False, fleet=monitors)
+            assert [each.weights for each in monitors] == ["step-2", "step-2"]
+
+
+@pytest.mark.parametrize("header", ["", "{}", "[", '{"version": 1}', WeightStatus("step-1", accepts_any_version=True).encode()])
+async def test_instance_without_a_binding_version_pairs_with_any(header):
+    async with vllm_cluster([{"weights": NEW}], [{"weights": header}]) as router:
+        await router.ask()
+        assert router.decode[0].fetched == 1
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+async def test_instance_gets_no_requests_between_a_failed_update_and_a_successful_one(side):
+    async with vllm_cluster(**{side: [{"hold": asyncio.Event()}, {}]}) as router:
+        failed, other = getattr(router, side)
+        waiting = asyncio.create_task(router.ask())
+        await eventually(lambda: failed.asked, "the request has arrived")
+        failed.weights = FAILED
+        await router.until(lambda body: "reload_weights raised OSError" in str(body["why"]))
+        responses = await asyncio.gather(waiting, *(router.ask() for _ in range(4)))
+        assert {each.json()["kvferry"][side] for each in responses} == {other.url}
+        assert len(failed.asked) == 1
+        failed.hold.set()
+        failed.weights = NEW
+        await router.until(lambda body: body["whole"])

@@ -1,0 +1,108 @@
+"""Carries the state of the ranks' weights through the engine core to the API server's ``/health``, where routers read it.
+
+The ranks' reports to the scheduler do not suffice, because they need a step. An idle engine runs none, and one whose update has
+failed would crash in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from kvferry.common.protocol.digest import hash_values
+from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus, parse_weight_status
+from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header
+from kvferry.workers.vllm.identity.weights import EngineWeights, Origin, WeightIdentity, combine_identities
+
+log = logging.getLogger(__name__)
+
+# An engine core responds only between steps. After this time, /health reports the previous response instead.
+_WAIT_SECONDS = 0.05
+_MAX_VERSION_CHARS = 200
+
+
+class RankStatus(NamedTuple):
+    identity: WeightIdentity
+    failure: str
+
+
+class CoreStatus:
+    """Keeps an engine core's weight status. It calls ``read_ranks`` only if the weights may have changed."""
+
+    def __init__(self, weights: EngineWeights, read_ranks: Callable[[], list[RankStatus]], *, accepts_any_version: bool) -> None:
+        self._weights = weights
+        self._read_ranks = read_ranks
+        self._status = WeightStatus(accepts_any_version=accepts_any_version)
+        self._sequences: tuple[int, ...] | None = None  # Those of the ranks' reports when the status was last read.
+        self._has_rpc_failed = False
+
+    def run_rpc(self, collective_rpc: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run an operator's call to the ranks, which may change their weights."""
+        self._sequences = None
+        self._has_rpc_failed = True
+        result = collective_rpc(*args, **kwargs)
+        self._has_rpc_failed = False
+        return result
+
+    def read(self) -> str:
+        """Return the encoded status."""
+        if self._sequences != self._weights.view.sequences:
+            self._sequences = self._weights.view.sequences
+            self._refresh()
+        return self._status.encode()
+
+    def _refresh(self) -> None:
+        try:
+            ranks = self._read_ranks()
+            version = _name_version(combine_identities([rank.identity for rank in ranks]))
+            failure = max(rank.failure for rank in ranks)
+        except Exception:
+            # After a call has failed on several ranks, vLLM may mistake their unread responses for those to later calls.
+            log.exception("the ranks did not report the state of their weights")
+            version = ""
+            failure = "the ranks do not respond properly since a call failed" if self._has_rpc_failed else self._status.failure
+        self._status = replace(self._status, version=version, failure=failure)
+
+
+class WeightStatusMiddleware:
+    """Adds the weight status to ``/health``. ``read_cores`` returns the encoded status of each data-parallel engine.
+
+    A failed update does not fail ``/health``, because a liveness probe would restart an instance that another update can repair.
+    """
+
+    def __init__(self, app: App, read_cores: Callable[[], Awaitable[list[str]]]) -> None:
+        self._app = app
+        self._read_cores = read_cores
+        self._status = WeightStatus()
+        self._read_at: float | None = None
+        self._reading: asyncio.Task[None] | None = None
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and scope["path"].endswith("/health"):
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read())
+            await asyncio.wait([self._reading], timeout=_WAIT_SECONDS)
+            age = None if self._read_at is None else asyncio.get_running_loop().time() - self._read_at
+            send = add_header(send, WEIGHTS_HEADER, replace(self._status, age_seconds=age).encode())
+        await self._app(scope, receive, send)
+
+    async def _read(self) -> None:
+        cores = [parse_weight_status(each) for each in await self._read_cores()]
+        if not cores:
+            return
+        versions = {core.version for core in cores}
+        version = versions.pop() if len(versions) == 1 else ""
+        self._status = replace(cores[0], version=version, failure=max(core.failure for core in cores))
+        self._read_at = asyncio.get_running_loop().time()
+
+
+def _name_version(identity: WeightIdentity) -> str:
+    """Return a name that differs between two known identities only if hand-offs between them are refused."""
+    if identity.origin is Origin.CHECKPOINT:
+        return CHECKPOINT_VERSION
+    salt = identity.salt or ""
+    return salt if len(salt) <= _MAX_VERSION_CHARS else hash_values(salt)
