@@ -227,7 +227,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """Let the ranks report a load with the step during which it ends, instead of two steps later."""
+        """Tell vLLM that it may poll the ranks for finished transfers.
+
+        The scheduler then learns of a finished KV load with the output of the step in which it ended, instead of two steps later.
+        """
         return True
 
     @property
@@ -242,7 +245,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def supports_divergent_local_hybrid_hits(self) -> bool:
-        """Let a hand-off skip the attention blocks that vLLM has cached, even if their recurrent state is gone."""
+        """Whether vLLM may count a hybrid model's cached attention blocks as a hit although their recurrent state is gone.
+
+        A hand-off then brings the state, and need not transfer those blocks again.
+        """
         return self._scheduler.may_skip_states
 
     @staticmethod
@@ -337,7 +343,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
             self._traces[request.request_id] = dict(request.trace_headers)
-            # The scheduler also needs the trace context, because it runs the store lookups.
+            # Keep the request's trace context in the scheduler process too, so that its KV store lookups appear in its trace.
             tracing.remember(request.request_id, self._traces[request.request_id])
         self._idle.note_change()
         num_outputs = self._resumed.add_request(request)
@@ -388,7 +394,9 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan
         sketches = self._audits.plan(scheduler_output)
-        if is_idle and self._audits.is_busy:  # The ranks do audit work during empty steps, so the next step must not be delayed.
+        # An idle engine may sleep between steps to save CPU. Skip that sleep while a KV audit runs, because audits advance only
+        # in steps.
+        if is_idle and self._audits.is_busy:
             self._idle.note_change()
         number = self._resumed.plan_step(scheduler_output)
         first_tokens = self._first_tokens.plan_step(plan, scheduler_output)
@@ -414,7 +422,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             if report.tokens and self._scheduler.splits is not None:
                 self._scheduler.splits.told(report.tokens)
             if self._staging is not None:
-                # Take references on the blocks of failed loads that a peer may still write. vLLM frees them only after this call.
+                # A peer's GPU may still write to the blocks of a failed KV load. Take references on them now, before vLLM frees
+                # them after this call, so that no other request gets them.
                 self._staging.hold_loads(report.held)
                 self._staging.release(report.released)
             if report.sidecars:
@@ -528,7 +537,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             return
         worker.begin(self._plan, is_idle=connector_metadata.is_idle)
         worker.first_tokens.begin_step(connector_metadata.first_tokens, worker.agent.list_token_senders())
-        # Start an empty step's store writes now, because not every model runner calls wait_for_save in such a step.
+        # Writes to the KV store normally start in vLLM's wait_for_save hook. Some model runners skip that hook in a step that
+        # computes no tokens, so start them now.
         if connector_metadata.is_idle and self._plan.stored.writes:
             worker.end(self._plan)
             self._plan = EMPTY_PLAN

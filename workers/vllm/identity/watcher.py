@@ -155,8 +155,8 @@ class WeightWatcher:
         before = self.report
         identity = self._identify()
         num_swaps = self._num_adapter_swaps
-        # Advance the weight report's sequence number only if the weights or an adapter have really changed. A new number makes
-        # the KV transfers of all steps that are already planned fail.
+        # Increment the sequence number that this rank reports to the scheduler only if the weights or an adapter have really
+        # changed. The rank fails the KV transfers of every step that the scheduler planned under an older number.
         has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)
         self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
@@ -279,8 +279,8 @@ class WeightWatcher:
         is_checkpoint_format: Any = True,
         **others: Any,
     ) -> None:
-        # Bring the weights' identity up to date before the reload, because the identity after a partial update is derived from
-        # it.
+        # Identify the current weights before the reload overwrites them. If it replaces only some tensors, the new weights'
+        # identity is derived from the current one.
         self._identify()
         started_ns = time.time_ns()
         recording = self._recording_failure("reload_weights", _MODEL, may_have_written=not is_checkpoint_format)
@@ -362,7 +362,10 @@ class WeightWatcher:
 
 
 def is_readable(tensor: object) -> bool:
-    """Return whether ``tensor`` holds its own bytes, unlike meta tensors and the wrappers of lazy or quantizing loaders."""
+    """Return whether ``tensor`` is a plain tensor whose data can be checksummed.
+
+    Meta tensors and the tensor subclasses of lazy or quantizing weight loaders are not.
+    """
     return type(tensor) in (torch.Tensor, torch.nn.Parameter) and isinstance(tensor, torch.Tensor) and not tensor.is_meta
 
 

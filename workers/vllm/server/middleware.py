@@ -54,7 +54,8 @@ class ServerMiddleware:
         if client is None:
             return resume
         skip_discarded_output(client)
-        # SIGTERM can be delayed only under vLLM's own launcher, which sets `state.server` and has installed its handlers by now.
+        # Defer SIGTERM until the instance has drained. That works only under ``vllm serve``, which is recognized by
+        # ``state.server`` and has installed its signal handlers by now.
         if hasattr(state, "server") and threading.current_thread() is threading.main_thread():
             self._holding = delay_shutdown(client, resume.departure, num_servers)
         else:
