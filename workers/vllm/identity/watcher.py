@@ -80,7 +80,8 @@ class WeightWatcher:
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
         self._failures: dict[str, str] = {}  # How an update has left the model or the draft model unusable.
-        self._session_target: str | None = None  # Which of the two update_weights writes to.
+        # Whether the weight update in progress writes to the model or to the draft model. It is None between updates.
+        self._session_target: str | None = None
         self._num_loads = 0
         self._num_initial_placeholders = self._count_placeholders()
         self._num_adapter_swaps = 0
@@ -137,7 +138,8 @@ class WeightWatcher:
         self._end_update()
 
     def _get_status(self) -> RankStatus:
-        # An outdated identity could keep requests away, and with them the step that would bring it up to date.
+        # Report the weights as unknown until an update has been identified. Reporting their previous identity could keep requests
+        # away from this engine, which would then never run the step that identifies the new weights.
         is_outdated = self._in_session or bool(self._update.checksums)
         identity = unknown("a weight update has yet to be identified") if is_outdated else self._history.identity
         return RankStatus(identity, "; ".join(self._failures.values()))
@@ -333,9 +335,8 @@ class WeightWatcher:
             # model. The weights keep their identity, because a draft model cannot change the output.
             finish(*args, **kwargs)
             return
-        # _baseline is a checksum of the parameters from before the update. If it is still set, the update never called
-        # load_weights, and comparing with it is the only way to tell whether the parameters were written directly.
-        # _changing_weights() clears it, so save and restore it.
+        # Preserve _baseline, the checksum of the parameters before the update, which _changing_weights() would clear. If the
+        # update never called load_weights, only that checksum can reveal whether it wrote to the parameters directly.
         baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)
