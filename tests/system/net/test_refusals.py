@@ -44,7 +44,8 @@ async def logging(host, text):
 
 async def list_nodes(url):
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback((directory := RedisDirectory(url)).close)
+        directory = RedisDirectory(f"{url}&socket_timeout=30")  # On a busy machine, a timeout would hide the refusal.
+        stack.push_async_callback(directory.close)
         return await directory.nodes()
 
 
