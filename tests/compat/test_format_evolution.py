@@ -63,7 +63,7 @@ def test_new_layout_and_fingerprint_fields_at_their_defaults_keep_stored_blocks_
     assert (snapshots.RELEASED / snapshots.FIRST / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
 
 
-def test_non_default_value_of_a_new_layout_or_fingerprint_field_hides_blocks_stored_without_it(disk):
+def test_blocks_stored_in_an_older_format_are_not_reused_if_a_new_format_field_has_a_non_default_value(disk):
     layout = NewerLayout(**asdict(LAYOUT), scale_bytes=4)
     fingerprint = NewerFingerprint(**asdict(FINGERPRINT), sparsity="2:4")
     assert block_keys("", fingerprint, 1, [1]) != block_keys("", FINGERPRINT, 1, [1])
@@ -88,7 +88,7 @@ def read_newer_protobuf(value):
 
 
 @pytest.mark.parametrize("read", [read_newer_json, read_newer_protobuf])
-def test_unknown_fingerprint_field_prevents_a_match(read):
+def test_model_fingerprints_that_differ_only_in_an_unknown_field_give_different_block_keys(read):
     assert len({block_keys("", each, 1, [1])[0] for each in (FINGERPRINT, read("2:4"), read("4:8"))}) == 3
     assert Fingerprint.from_json(read("2:4").to_json()) == read("2:4")
 

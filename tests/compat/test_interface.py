@@ -59,7 +59,7 @@ def test_python_names_of_earlier_releases_keep_working(observed, release):
 
 
 @each_release
-def test_every_compatibility_exemption_covers_a_python_name_that_has_really_changed(observed, release):
+def test_list_of_allowed_python_api_breaks_has_no_stale_entries(observed, release):
     broken = [name for name, _ in find_broken_names(release, observed["python"])]
     assert_none(entry for entry in snapshots.load_dissolved()[release] if not any(covers(entry, name) for name in broken))
 

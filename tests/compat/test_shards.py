@@ -134,7 +134,7 @@ def test_shard_fixtures_have_the_layout_and_fingerprint_recorded_from_the_vllm_c
 
 
 @pytest.mark.parametrize("case", [GQA, MLA])
-async def test_old_per_rank_shards_are_found_under_block_keys_that_also_cover_the_next_token(tmp_path, case):
+async def test_kv_shards_of_an_earlier_release_are_found_when_block_hashes_include_a_lookahead_token(tmp_path, case):
     copy_recorded(tmp_path, case, "disk")
     keys = block_keys(sharded.NAMESPACE, sharded.describe_whole(case)[1], 4, sharded.TOKENS[1:], [b"lookahead" + bytes(4)])
     async with run_engine(tmp_path, case) as engine:
@@ -156,7 +156,7 @@ async def test_blocks_joined_from_old_per_rank_shards_are_stored_again_as_whole_
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 8)])
-async def test_per_rank_kv_shards_of_earlier_releases_extend_a_prefix_that_is_already_in_memory(
+async def test_prefix_hit_in_memory_continues_into_blocks_that_an_earlier_release_stored_per_rank(
     tmp_path, monkeypatch, tier, num_blocks
 ):
     monkeypatch.setattr(chains, "_MAX_INLINE_TOKENS", 0)
@@ -198,7 +198,7 @@ async def test_missing_shard_of_a_block_is_read_from_another_rank_or_tier(tmp_pa
         assert await engine.count_hits() == 10
 
 
-async def test_next_lookup_tries_another_mla_rank_if_the_first_has_no_shard_in_the_object_store(tmp_path):
+async def test_mla_kv_missing_from_the_object_store_is_found_in_another_ranks_copy_on_the_next_lookup(tmp_path):
     copy_recorded(tmp_path, MLA, "objects")
     locate_object(tmp_path, MLA, 0).unlink()
     async with run_engine(tmp_path, MLA) as engine:
@@ -206,7 +206,7 @@ async def test_next_lookup_tries_another_mla_rank_if_the_first_has_no_shard_in_t
 
 
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 0)])
-async def test_lookup_that_skips_peers_reads_kv_shards_of_earlier_releases_from_disk_but_not_from_the_object_store(
+async def test_local_only_lookup_finds_per_rank_kv_of_earlier_releases_on_disk_but_not_in_the_object_store(
     tmp_path, tier, num_blocks
 ):
     copy_recorded(tmp_path, GQA, tier)
@@ -214,7 +214,7 @@ async def test_lookup_that_skips_peers_reads_kv_shards_of_earlier_releases_from_
         assert await engine.count_hits(skip_peer_fetch=True) == num_blocks
 
 
-async def test_per_rank_blocks_are_not_served_for_keys_with_another_salt_or_input(tmp_path):
+async def test_per_rank_kv_of_earlier_releases_is_not_served_for_other_weights_adapters_or_images(tmp_path):
     copy_recorded(tmp_path, GQA, "disk", "objects")
     keys = tuple(block_keys(sharded.NAMESPACE, sharded.describe_whole(GQA)[1], 4, sharded.TOKENS, [b"other"]))
     async with run_engine(tmp_path, GQA) as engine:
@@ -223,14 +223,14 @@ async def test_per_rank_blocks_are_not_served_for_keys_with_another_salt_or_inpu
         assert await engine.count_hits(keys=engine.keys[:4] + keys[4:]) == 4  # An image in the fifth block.
 
 
-async def test_kv_shards_of_earlier_releases_hit_only_for_blocks_whose_token_ids_the_lookup_supplies(tmp_path):
+async def test_per_rank_kv_stored_by_earlier_releases_is_found_only_if_the_lookup_includes_its_token_ids(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(token_ids=b"") == 0
         assert await engine.count_hits(token_ids=PACKED_TOKENS[:47]) == 2
 
 
-async def test_lookup_without_token_ids_does_not_make_a_concurrent_lookup_miss_old_shards(tmp_path):
+async def test_per_rank_kv_of_an_earlier_release_is_found_despite_a_concurrent_lookup_without_token_ids(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         _, num_hits = await asyncio.gather(engine.count_hits("a/prefill", token_ids=b""), engine.count_hits("b/prefill"))
@@ -244,9 +244,7 @@ async def test_per_rank_stores_that_lack_some_kv_heads_are_ignored(tmp_path, cap
     assert "cannot be converted" in caplog.text
 
 
-async def test_search_for_absent_kv_shards_of_earlier_releases_hashes_and_looks_up_only_the_start_of_the_prompt(
-    tmp_path, monkeypatch
-):
+async def test_lookup_of_kv_stored_by_earlier_releases_stops_after_a_miss_at_the_start_of_the_prompt(tmp_path, monkeypatch):
     hashed = record_calls(monkeypatch, chains, "hash_prompt")
     lookups = record_calls(monkeypatch, bucket.Bucket, "has")
     async with run_engine(tmp_path, REPLICATED) as engine:
@@ -257,7 +255,7 @@ async def test_search_for_absent_kv_shards_of_earlier_releases_hashes_and_looks_
         assert len(lookups) == 2  # The other is for the pool's own format.
 
 
-async def test_hung_disk_read_of_old_kv_shards_delays_only_the_first_lookup(tmp_path, monkeypatch):
+async def test_hung_disk_read_of_kv_stored_by_an_earlier_release_delays_only_the_first_lookup(tmp_path, monkeypatch):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(keys=engine.keys[:1]) == 1

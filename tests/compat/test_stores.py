@@ -50,7 +50,7 @@ def test_values_stored_by_earlier_releases_are_readable(open_store, case):
 
 
 @pytest.mark.parametrize("release", snapshots.list_releases("stores/mooncake"))
-def test_mooncake_values_are_read_and_removed_by_tenant(open_store):
+def test_each_tenant_can_read_and_remove_what_an_earlier_release_stored_through_the_mooncake_api(open_store):
     sidecar = open_store("mooncake")
     for tenant, sizes in stores.MOONCAKE_SIZES.items():
         with stores.open_mooncake(sidecar, tenant) as store:

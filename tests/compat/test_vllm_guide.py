@@ -85,7 +85,7 @@ def test_documented_vllm_guide_command_lines_still_parse():
         ),
     ],
 )
-def test_connector_settings_keep_their_meaning(extra, rank, expected):
+def test_connector_settings_from_the_first_releases_guide_keep_their_meaning(extra, rank, expected):
     defaults = {"socket_dir": None, "store_dir": None, "listen": "127.0.0.1:0", "most_ranks": 0}
     defaults |= {"attach_seconds": 30, "load_seconds": 30, "keep_seconds": 60}
     settings = settings_of(extra, rank + 1).of_rank(rank)
@@ -119,7 +119,7 @@ def test_engine_attaches_while_the_directory_is_unreachable(tmp_path_factory):
             carrier.tie.use(None)
 
 
-def test_daemons_register_with_a_directory_router(tmp_path_factory):
+def test_sidecars_register_with_a_router_that_hosts_the_cluster_directory(tmp_path_factory):
     """The guide's other router, with --prefill and --decode, serves completions in ``test_interface.test_http_routes``."""
     root = tmp_path_factory.mktemp("guide")
     directory = f"127.0.0.1:{free_port()}"

@@ -32,7 +32,7 @@ def test_flags_override_variables_which_override_defaults() -> None:
     assert (config.prefill, config.decode, config.port) == (2, 4, 8000)
 
 
-def test_router_does_not_read_the_instance_count_variables_of_kvferry_up_as_urls() -> None:
+def test_router_ignores_the_env_vars_that_set_instance_counts_for_the_up_command() -> None:
     ups = {"KVFERRY_PREFILL": "2", "KVFERRY_DECODE": "1"}
     assert parse(RouterConfig, [], ups, prog="kvferry router") == RouterConfig()
     config = parse(RouterConfig, ["--decode=http://d:1/v1/,https://e"], ups | {"KVFERRY_PREFILL_URLS": "http://p"}, prog="p")
@@ -108,7 +108,7 @@ def test_config_round_trips_through_command_line_arguments(
         ("allow=tcp, shm", [DataPath.TCP, DataPath.SHM]),
     ],
 )
-def test_path_policies_are_parsed(text: str, paths: list[DataPath]) -> None:
+def test_required_preferred_and_allowed_transports_are_parsed(text: str, paths: list[DataPath]) -> None:
     assert PathPolicy.parse(text) == PathPolicy(tuple(paths))
 
 
@@ -122,7 +122,7 @@ def test_invalid_path_policy_is_refused(text: str) -> None:
 
 
 @given(POLICIES)
-def test_path_policy_round_trips_through_text(policy: PathPolicy) -> None:
+def test_transport_preference_list_round_trips_through_text(policy: PathPolicy) -> None:
     assert PathPolicy.parse(str(policy)) == policy
 
 

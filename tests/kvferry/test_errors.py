@@ -12,7 +12,7 @@ from kvferry.types import Path
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_every_reason_has_an_error_class(reason: Reason) -> None:
+def test_every_error_reason_code_maps_to_an_exception_class(reason: Reason) -> None:
     assert error_class(reason).reason is reason
 
 
@@ -30,7 +30,7 @@ def test_message_has_the_stage_peer_path_cause_and_hint() -> None:
     assert str(errors.InternalError("odd")) == "odd"
 
 
-def test_unknown_stage_and_reason_of_a_later_version_get_fallback_values() -> None:
+def test_unknown_error_stage_is_read_as_none_and_unknown_reason_as_a_protocol_error() -> None:
     assert read_stage("handoff") is Stage.HANDOFF
     assert read_stage("teleport") is None
     assert read_reason("teleport") is Reason.PROTOCOL

@@ -110,7 +110,7 @@ def test_layout_round_trips_through_json(layout: Layout) -> None:
         ("blocks", "1"),
     ],
 )
-def test_json_with_one_wrong_field_is_refused(name: str, value: Any) -> None:
+def test_layout_json_with_an_invalid_field_is_rejected(name: str, value: Any) -> None:
     good = Layout(2, 2, 1, 1, DType.FLOAT16, 1)
     with pytest.raises(ValueError, match=r"layout|valid"):
         Layout.from_json(json.dumps({**json.loads(good.to_json()), name: value}))
@@ -132,7 +132,7 @@ def test_json_that_is_not_a_layout_is_refused(text: str) -> None:
 
 
 @given(any_layouts(), st.permutations(AXES), st.integers(1, 9), st.integers(0, 9))
-def test_different_orders_and_block_sizes_are_compatible(
+def test_layouts_that_differ_in_axis_order_and_block_size_are_compatible(
     layout: Layout, order: list[Axis], block_tokens: int, blocks: int
 ) -> None:
     assert differences(layout, replace(layout, order=tuple(order), block_tokens=block_tokens, blocks=blocks)) == []

@@ -249,7 +249,7 @@ def test_failed_or_refused_attach_is_a_typed_error(tmp_path: Path) -> None:
     thread.join()
 
 
-def test_attaching_an_arena_with_the_wrong_size_or_attachment_number_fails_and_leaks_no_descriptor(tmp_path: Path) -> None:
+def test_mapping_shared_memory_of_the_wrong_size_or_session_fails_without_leaking_a_descriptor(tmp_path: Path) -> None:
     ours = create_arena(MIB, None)
     before = len(list(Path("/proc/self/fd").iterdir()))
     thread = serve_once(tmp_path / "memory.sock", ours)

@@ -60,7 +60,7 @@ async def test_growing_an_arena_needs_no_more_memory_than_its_final_size(host):
             assert worker.arena.size == host.count_bytes() == nbytes
 
 
-async def test_a_process_that_still_maps_the_old_arena_cannot_touch_the_new_one(host):
+async def test_process_that_mapped_the_pool_before_it_grew_cannot_write_to_the_new_memory(host):
     async with host.attach(MIB) as worker:
         stale = worker.arena.array
         stale[:] = 1
@@ -71,7 +71,7 @@ async def test_a_process_that_still_maps_the_old_arena_cannot_touch_the_new_one(
 
 
 @pytest.mark.parametrize("allowance", [4 * MIB, 0], ids=["the old size still fits", "another process took the memory"])
-async def test_the_pool_serves_again_after_growing_fails(host, allowance):
+async def test_pool_is_still_usable_after_a_failed_attempt_to_grow_its_memory(host, allowance):
     host.allowance = allowance
     with pytest.raises(MemoryUnavailableError, match="out of huge pages"):
         async with host.attach(8 * MIB):

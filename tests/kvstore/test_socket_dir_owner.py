@@ -27,7 +27,7 @@ def test_unreadable_directory_error_has_a_hint(tmp_path):
         SocketDir(tmp_path)
 
 
-async def test_engine_retries_a_missing_default_directory_and_rejects_a_foreign_one(tmp_path, monkeypatch):
+async def test_default_socket_directory_is_retried_if_missing_and_rejected_if_another_user_owns_it(tmp_path, monkeypatch):
     directory = tmp_path / "default"
     monkeypatch.setattr("kvferry.workers.session.attachment.DEFAULT_SOCKET_DIR", directory)
     engine = endpoint.ConnectorEndpoint(Settings(directory), OpenRank("vllm", 0, 0, 1, 1, False), [])

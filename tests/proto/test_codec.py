@@ -194,7 +194,7 @@ def test_rpc_request_with_a_block_key_that_is_not_16_bytes_is_refused(method: rp
 
 
 @pytest.mark.parametrize("text", ["x" * 5000, "ß" * 5000, "語" * 5000], ids=["ascii", "latin", "cjk"])
-async def test_error_that_quotes_a_large_request_still_arrives(tmp_path: FilePath, text: str) -> None:
+async def test_rpc_error_with_a_very_long_message_still_reaches_the_caller(tmp_path: FilePath, text: str) -> None:
     async def release(_: OwnerId, __: rpc.Call) -> control.Empty:
         raise OutOfBlocksError(text, where=errors.Where(peer=text), why=text, hint="Wait.")
 
@@ -289,7 +289,7 @@ async def test_channel_closed_during_a_call_raises_peer_unavailable_instead_of_c
 
 
 @pytest.mark.parametrize(("bound", "told"), [("_MAX_CALLS", "1 calls in"), ("_MAX_PER_CALLER", "1 calls of one caller in")])
-async def test_release_call_is_served_while_calls_that_wait_for_blocks_are_at_their_limit(
+async def test_rpc_that_frees_blocks_is_served_even_when_too_many_allocation_rpcs_are_waiting(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch, bound: str, told: str
 ) -> None:
     monkeypatch.setattr(places, bound, 1)

@@ -29,13 +29,13 @@ def test_rdma_passes_the_transport_suite_between_two_hosts_and_the_handoff_suite
 def test_rdma_passes_the_transport_suite_over_ipv6(hosts: tuple[Host, Host]) -> None:
     """The address family affects how rails connect, carry data and fail, but not how batches are checked."""
     a, b = hosts
-    selection = "rdma and (with_steps or many_extents or control_message_arrives or closing_a_link or peer_that_is_lost)"
+    selection = "rdma and (base_offsets or many_extents or control_message_arrives or closing_a_link or peer_that_is_lost)"
     passes(a.start(sys.executable, *SUITE, "-k", selection, f"--far-host={b.name}=[{b.ipv6}]", TRANSPORTS))
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(900)
-def test_cluster_tokens_equal_those_of_a_single_model() -> None:
+def test_disaggregated_serving_over_rdma_generates_the_same_tokens_as_a_single_model() -> None:
     """Router, daemons and workers with a real model. Its device is that of this network namespace, by loopback."""
     suite = [sys.executable, *SUITE, "tests/system/e2e/test_split_equals_undivided.py"]
     passes(subprocess.Popen(suite, stdout=subprocess.PIPE, text=True))

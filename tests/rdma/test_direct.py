@@ -83,7 +83,7 @@ def test_kv_audit_locates_corruption_in_a_direct_rdma_handoff(stack, sidecars, r
     check_audits(*(Rank(stack, sidecar, device_path=device_path) for sidecar in sidecars), path, run_seed)
 
 
-def test_closing_a_device_memory_export_frees_its_queue_pairs_and_registrations_before_it_returns(stack, sidecars, hosts):
+def test_unregistering_a_gpu_cache_synchronously_frees_its_queue_pairs_and_memory_regions(stack, sidecars, hosts):
     sender = Rank(stack, sidecars[0])
     receiver = Rank(stack, sidecars[1])
     hand_off([sender], [receiver])

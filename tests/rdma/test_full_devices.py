@@ -38,7 +38,9 @@ def small_devices() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("small", ["ours", "the peer's"])
-def test_link_continues_with_the_rails_that_fit_on_the_device(small: str, port: Port, tmp_path: FilePath) -> None:
+def test_link_uses_fewer_queue_pairs_when_the_rdma_device_runs_out_of_resources(
+    small: str, port: Port, tmp_path: FilePath
+) -> None:
     with contextlib.closing(Rig(tmp_path)) as rig:
         with small_devices() if small == "the peer's" else contextlib.nullcontext():
             target = rig.target()

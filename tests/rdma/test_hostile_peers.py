@@ -62,7 +62,7 @@ def test_deregistered_memory_gets_no_rkeys(target: Target, port: Port) -> None:
         assert peer.heard()[0] == Status.NOT_REGISTERED
 
 
-def test_repeated_rkey_request_for_a_completed_batch_reports_success(target: Target, port: Port) -> None:
+def test_sender_that_retries_a_completed_rdma_write_is_told_that_it_succeeded(target: Target, port: Port) -> None:
     """A rail may break between the last write and its acknowledgement, and another go on."""
     grant = target.gate.open(16)
     with RawPeer(target, port) as peer:
@@ -83,7 +83,7 @@ def test_peer_cannot_use_the_rkey_of_another_peers_control_mailbox(target: Targe
         assert honest.put_at(address, key) is WorkStatus.SUCCESS
 
 
-def test_peers_that_connect_and_disconnect_during_a_write_grant_leak_no_descriptors(target: Target, port: Port) -> None:
+def test_peers_that_connect_and_disconnect_during_a_pending_transfer_leak_no_file_descriptors(target: Target, port: Port) -> None:
     grant = target.gate.open(16)
     with RawPeer(target, port) as stays:
 
@@ -104,7 +104,7 @@ def write_while_allowed(peer: RawPeer, address: int, key: int) -> WorkStatus:
     return end
 
 
-def test_no_write_lands_after_a_grant_is_revoked(target: Target, port: Port) -> None:
+def test_no_rdma_write_lands_after_the_peers_write_permission_is_revoked(target: Target, port: Port) -> None:
     for _ in range(8):
         grant = target.gate.open(16)
         with RawPeer(target, port) as peer, ThreadPoolExecutor() as threads:
@@ -147,7 +147,7 @@ def has_many(numbers: Iterator[int]) -> bool:
     return next(numbers) > 2000
 
 
-def test_link_is_thread_safe_while_a_rail_is_added_and_lost_and_while_it_ends(target: Target, port: Port) -> None:
+def test_concurrent_writes_are_safe_while_an_added_queue_pair_fails_and_the_link_closes(target: Target, port: Port) -> None:
     for _ in range(4):
         grants = [target.gate.open(16) for _ in range(4)]
         with RawPeer(target, port) as peer, RawPeer(target, port, peer) as beside, ThreadPoolExecutor() as threads:

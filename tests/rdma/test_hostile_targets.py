@@ -123,7 +123,7 @@ def test_rkeys_are_requested_once_although_a_batch_was_aborted_before_they_arriv
         target.sock.recv(1, socket.MSG_DONTWAIT)
 
 
-def test_batch_that_the_target_reports_as_already_written_completes_and_the_next_requests_its_own_rkeys(
+def test_write_that_the_peer_already_received_succeeds_and_the_next_write_requests_its_own_rkeys(
     target: FalseTarget,
 ) -> None:
     target.submit(5)
@@ -136,7 +136,7 @@ def test_batch_that_the_target_reports_as_already_written_completes_and_the_next
 
 
 @pytest.mark.parametrize("kind", [ACK, SCOPE, LANDED, 99])
-def test_unsolicited_response_closes_the_rail(target: FalseTarget, kind: int) -> None:
+def test_unsolicited_response_closes_the_rdma_connection(target: FalseTarget, kind: int) -> None:
     target.say(CLOSED, 5)  # harmless: it may have crossed a question
     target.link.poll(0.0)
     assert target.link.rails == 1
@@ -152,7 +152,7 @@ def test_target_that_sends_too_many_rkeys_gets_its_connection_closed(target: Fal
     assert target.link.rails == 0
 
 
-def test_rail_is_eventually_closed_if_the_target_never_closes_a_window(target: FalseTarget) -> None:
+def test_sender_closes_its_queue_pair_if_the_receiver_leaves_too_many_write_permissions_open(target: FalseTarget) -> None:
     for window in range(1, 4097):
         target.submit(window)
         target.say(SCOPE, target.asked())

@@ -38,7 +38,7 @@ def pack(kind, window, epoch, op=0, count=0):
     return COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0)
 
 
-def test_grant_of_scattered_ranges_gets_one_memory_window_per_range_once_enough_are_allocated(rig, port):
+def test_each_writable_range_gets_its_own_rkey_once_enough_memory_windows_are_allocated(rig, port):
     target = rig.target()
     offsets = np.arange(600, dtype=np.uint64) * 64
     windows = iter(range(1, 1 << 20))
@@ -64,7 +64,7 @@ def test_grant_of_scattered_ranges_gets_one_memory_window_per_range_once_enough_
         assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.REM_ACCESS_ERR
 
 
-def test_killed_target_exits_although_its_connections_share_memory_windows(tmp_path):
+def test_killed_receiver_process_does_not_hang_on_rdma_memory_windows_shared_by_its_connections(tmp_path):
     with Popen([sys.executable, "-m", "tests.rdma.windows_child", tmp_path], stdin=PIPE, stdout=PIPE) as target:
         assert target.stdout.readline() == b"bound\n"
         target.kill()
@@ -91,7 +91,9 @@ def test_handoffs_complete_and_abort_cleanly_with_whole_region_rkeys(rig, region
 
 
 @pytest.mark.parametrize("behavior", ["releases", "is silent", "has a write in flight"])
-def test_revoked_blocks_are_freed_once_the_peer_gives_up_its_region_rkey_or_loses_its_queue_pair(region_target, port, behavior):
+def test_blocks_of_an_aborted_transfer_are_freed_once_the_peer_releases_its_rkey_or_is_disconnected(
+    region_target, port, behavior
+):
     grant = region_target.gate.open(16)
     with RawPeer(region_target, port) as peer:
         first, *_ = peer.keys(grant)

@@ -70,7 +70,7 @@ async def router(fleet):
 
 
 @pytest.mark.parametrize("kind", ["lossy", "slow", "dead"])
-async def test_sidecar_probes_a_rail_after_a_bad_transfer_without_a_request_from_the_router(fleet, router, kind):
+async def test_sidecar_probes_an_rdma_link_on_its_own_after_a_fault_degrades_a_transfer(fleet, router, kind):
     async with fleet.handing_off([(1, 2)], 0.5, num_tokens=128):
         num_before = fleet.outcomes["rdma"]
         async with asyncio.timeout(90):

@@ -45,7 +45,7 @@ async def are_up(daemon: Control, *ports: bool) -> None:
     await eventually(so, f"rails on the ports {ports}", SECONDS)
 
 
-async def test_hand_off_continues_on_the_other_port_and_later_on_both(tmp_path: Path) -> None:
+async def test_handoff_survives_the_loss_of_one_rdma_port_and_the_port_is_used_again_once_it_recovers(tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):
         async with large_daemons(tmp_path, hosts) as pair:
             await pair.hand_off("before", tokens=TOKENS)
@@ -119,7 +119,7 @@ async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended  # test_link_probes.py also steers and probes
-def test_links_spread_over_ports_and_can_be_steered_and_probed(tmp_path: Path) -> None:
+def test_rdma_traffic_spreads_over_all_ports_and_each_port_can_be_avoided_or_probed(tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST, FAST) as ((near, far), _):
         # The peer listens in the subnet of one port, which must not keep the others idle.
         child = near.start_module("tests.rdma.steering_child", f"{far.name}=10.78.1.2", str(tmp_path))

@@ -106,7 +106,7 @@ def target(tmp_path: FilePath) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.extended if n >= 10 else ()) for n in range(SEEDS)])
-def test_fuzzing_peer_changes_no_memory_outside_its_grants(target: Target, port: Port, seed: int) -> None:
+def test_fuzzing_peer_changes_no_memory_outside_the_blocks_that_it_may_write(target: Target, port: Port, seed: int) -> None:
     shadow = target.arena.bytes.copy()
     with RawPeer(target, port) as honest:
         others = [target.gate.open(16) for _ in range(3)]

@@ -116,7 +116,7 @@ async def test_the_router_sheds_load_at_its_hard_open_file_limit():
         await router.assert_nobody_was_blamed()
 
 
-async def test_idle_connections_make_room_for_requests():
+async def test_router_still_serves_requests_when_idle_connections_would_exhaust_its_file_descriptors():
     async with router_with(LIMIT) as router:
         with contextlib.ExitStack() as stack:
             for _ in range(NUM_CLIENTS):
@@ -125,7 +125,7 @@ async def test_idle_connections_make_room_for_requests():
                 await router.assert_nobody_was_blamed()
 
 
-async def test_a_router_without_descriptors_blames_no_engine():
+async def test_router_that_runs_out_of_file_descriptors_marks_no_engine_as_faulty():
     async with router_with(1024) as router:
         with exhausted(router.pid):
             router.decode.hold = asyncio.Event()

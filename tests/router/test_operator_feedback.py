@@ -132,7 +132,7 @@ async def test_evicting_a_hard_pinned_prefix_fails_and_changes_nothing(tmp_path,
         assert (await admin("EvictPrefix", prefix={"key": longer})).operation.summary == "1 block evicted on a"
 
 
-async def test_eviction_or_move_fails_if_an_instance_still_has_the_prefix(tmp_path):
+async def test_evicting_or_migrating_a_prefix_fails_if_a_pinned_copy_cannot_be_removed(tmp_path):
     async with admin_api(tmp_path) as admin:
         for name in "ab":
             await admin.add_instance(name)

@@ -181,7 +181,7 @@ def test_evicting_a_prefix_also_removes_its_sliding_window_kv_from_memory_and_th
         assert count_blocks() == before
 
 
-def test_continuous_audit_suspends_a_pair_with_a_wrong_handoff(servers, pair):
+def test_background_audit_stops_routing_to_a_prefill_decode_pair_that_hands_off_wrong_kv(servers, pair):
     router = servers.start_router(
         "other", "--engine=sglang", f"--prefill={pair.prefill.url}", f"--decode={pair.decode.url}", *AUDITING
     ).wait()

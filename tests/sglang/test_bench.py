@@ -10,6 +10,6 @@ from tests.kvferry.bench.real_turns import check_turns
 
 
 @pytest.mark.skipif(not hub.cached(UpConfig().model), reason="this namespace cannot download the tokenizer; run `make demo` once")
-def test_turn_benchmark_disaggregates_requests_on_every_api(tmp_path):
+def test_multi_turn_benchmark_disaggregates_requests_on_every_http_api(tmp_path):
     command = sys.executable, "-m", "tests.sglang", "bench", "turns", "--engine=sglang"
     check_turns(command, tmp_path, peer_lacks=("messages", "responses"))

@@ -129,7 +129,7 @@ def test_engine_or_sidecar_death_during_a_transfer_gives_a_clean_error_and_retur
     assert_recovered(fleet)
 
 
-def test_unreachable_bootstrap_server_is_named(fleet):
+def test_unreachable_bootstrap_server_gives_a_500_that_names_the_failed_call(fleet):
     response = fleet.decode.generate(PROMPTS[2], **open_room(fleet.decode))  # A decode instance does not listen on its port.
     assert response.status_code == 500
     assert "GET /route failed" in response.text

@@ -16,14 +16,14 @@ def read_features(router):
 
 
 @pytest.mark.sglang_ci
-def test_audits_are_the_only_feature_that_a_default_fleet_reports_as_off(fleet):
+def test_all_features_except_kv_audits_are_reported_as_enabled_by_default(fleet):
     found = read_features(fleet.router)
     for instance in (fleet.prefill, fleet.decode):
         assert {name: off["expected"] for name, off in found[instance.url].items()} == {"audits": True}
     assert "its transfer backend is not kvferry" in fleet.single.get("/v1/kvferry/features").text
 
 
-def test_rust_server_reports_that_failover_is_off(fleet, servers):
+def test_failover_is_reported_as_unavailable_for_an_instance_that_runs_sglangs_rust_server(fleet, servers):
     rust = servers.start_instance("rust", "decode", SGLANG_RUST_SERVER="1").wait()
     router = servers.start_router("by-url", "--engine=sglang", f"--prefill={fleet.prefill.url}", f"--decode={rust.url}").wait()
     failover = read_features(router)[rust.url]["failover"]

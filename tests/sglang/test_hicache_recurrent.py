@@ -44,7 +44,7 @@ def test_recurrent_states_stored_at_tp1_hit_at_tp2(tmp_path):
 
 
 @pytest.mark.healthy_fleet
-def test_verify_passes_with_stored_states_and_finds_a_flipped_bit(tmp_path):
+def test_verify_command_accepts_intact_stored_recurrent_states_and_detects_a_flipped_bit(tmp_path):
     with Servers(tmp_path, tiny_qwen3_5(tmp_path / "qwen3_5")) as servers:
         router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
         flags = *FLAGS, "--chunked-prefill-size=128"

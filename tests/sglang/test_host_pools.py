@@ -13,7 +13,7 @@ from tests.support import released
 
 
 @pytest.mark.sglang_ci
-def test_every_host_pool_is_restored_and_pages_of_earlier_releases_still_hit(tmp_path):
+def test_every_sglang_host_pool_type_loads_its_stored_pages_including_those_of_earlier_releases(tmp_path):
     for commit in released.COMMITS[1:]:
         released.check_out(tmp_path / commit, commit)
     # The process numbers its ports from the start again, so it needs a network namespace without the other tests' servers.

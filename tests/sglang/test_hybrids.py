@@ -193,7 +193,7 @@ def count_hits(gemma, prefill, salt):
 
 
 @pytest.mark.sglang_ci
-def test_a_restarted_and_a_second_instance_hit_the_store_at_other_parallel_sizes(gemma, wide):
+def test_restarted_and_peer_instances_reuse_kv_that_was_stored_with_different_parallelism(gemma, wide):
     assert count_hits(gemma, wide, SALT) == NUM_STORED  # The single server has left these pages on the disk.
     for seconds in 1.5, 3, 6, 12, 24:  # until the directory lists the blocks; a reader that misses stores the prompt itself
         assert count_hits(gemma, wide, f"after {seconds}") == 0

@@ -25,7 +25,7 @@ CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "What is a KV 
 
 
 @pytest.mark.sglang_ci
-def test_fifty_concurrent_prompts_equal_a_single_server(fleet):
+def test_fifty_concurrent_prompts_give_the_same_output_disaggregated_as_on_a_single_server(fleet):
     sent = count_sent_bytes(fleet.prefill)
     retries = fleet.router.sum_metric("kvferry_request_retries_total")
     assert generate_all(fleet.router, PROMPTS) == fleet.expected
@@ -111,7 +111,7 @@ def test_handoff_is_refused_if_prefill_and_decode_have_different_prompt_tokens(f
 
 
 @pytest.mark.sglang_ci
-def test_model_info_says_when_weights_are_unidentified(fleet, model):
+def test_model_info_explains_when_kvferry_cannot_tell_which_weights_are_loaded(fleet, model):
     def explain(instance=fleet.prefill):
         return instance.get("/model_info").json().get("kvferry_unidentified_weights")
 

@@ -120,7 +120,7 @@ def test_retracted_request_keeps_its_recurrent_state_under_the_overlap_scheduler
         assert "KV cache pool is full. Retract requests." in decode.log.read_text()
 
 
-def test_verify_passes_and_reports_a_zeroed_recurrent_state(qwen):
+def test_verify_command_passes_on_a_healthy_fleet_and_detects_a_zeroed_recurrent_state(qwen):
     check_passes(qwen.router.wait().url, CHECKS)
     with qwen.planting(when="received", kind="zeroed", layer=2, block=0):
         faults = find_faults(qwen.router.wait().url, "hand-off")
@@ -138,7 +138,7 @@ def test_recurrent_states_are_handed_off_to_two_tp_ranks_and_an_audit_locates_a_
 
 
 @pytest.mark.healthy_fleet
-def test_each_decode_stage_compares_the_checksum_of_its_own_layers(qwen, add_decode):
+def test_each_pipeline_stage_of_a_decode_instance_verifies_the_kv_checksum_of_its_own_layers(qwen, add_decode):
     decode = add_decode("deep", pp_size=2)
     qwen.verify_fleet(qwen.prefill, qwen.decode, decode)
     qwen.reference.check_pair(qwen.prefill, decode)

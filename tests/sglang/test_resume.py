@@ -51,7 +51,7 @@ async def test_stream_resumes_after_a_connection_cut_at_any_event(agents, name, 
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
-async def test_tokens_that_produce_no_event_are_recorded_for_resuming(agents, number):
+async def test_tokens_that_are_not_streamed_to_the_client_are_still_recorded_for_failover(agents, number):
     case = build_case(CHAT, 100, stream_reasoning=False, **FEW_LETTERS)
     async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)

@@ -105,7 +105,7 @@ def odd(agents, tmp_path_factory):
 
 
 @pytest.mark.sglang_ci
-async def test_agent_requests_move_with_their_kv_despite_harmless_differences_in_settings(agents):
+async def test_running_agent_requests_migrate_with_their_kv_between_instances_whose_settings_differ_harmlessly(agents):
     async with roll(agents) as rollout:
         expected = [await take_turn(rollout, turn) for turn in range(3)]
         async with holding_turn(rollout, 1) as reading:
@@ -140,7 +140,7 @@ async def test_running_request_is_not_migrated_to_other_weights_but_the_next_tur
 
 
 @pytest.mark.sglang_ci
-async def test_stream_fails_over_to_the_weights_that_it_was_last_using(agents, checkpoint):
+async def test_stream_that_fails_over_after_a_weight_update_continues_with_the_new_weights(agents, checkpoint):
     source = agents.decodes[1]
     events = []
 
@@ -192,7 +192,7 @@ def test_target_refuses_to_resume_with_another_model_or_settings_and_names_the_d
     assert "Traceback" not in odd.log.read_text()
 
 
-async def test_migration_target_adopts_the_prompt_and_sampling_defaults_but_refuses_another_tool_parser(agents, odd, caplog):
+async def test_request_migrates_to_an_instance_with_other_defaults_but_not_to_one_with_another_tool_parser(agents, odd, caplog):
     cases = [build_case(CHAT, 80, **ENDLESS), build_case(CHAT, 80, tools=TOOLS[CHAT], ignore_eos=True)]
     async with Rollout((agents.prefill, agents.decodes[0]), (agents.prefill, odd)) as rollout:
         for case, outcome in zip(cases, ("moved", "stayed"), strict=True):

@@ -87,7 +87,7 @@ def test_stored_kv_is_not_reused_for_tokens_whose_routed_experts_are_requested(m
 
 
 @pytest.mark.parametrize("tp_size", [1, 2])
-def test_routed_experts_are_right_after_a_store_hit_without_handoffs(moe, servers, tp_size):
+def test_non_disaggregated_server_returns_correct_routed_experts_after_loading_kv_from_the_store(moe, servers, tp_size):
     sidecar = servers.start_sidecar(f"tp{tp_size}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
     flags = f"--model-path={moe.servers.model}", *moe.flags, "--chunked-prefill-size=128"
     flags += build_hicache_arguments(sidecar.socket_dir)

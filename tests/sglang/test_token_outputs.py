@@ -154,7 +154,7 @@ def test_every_request_field_that_selects_an_output_has_a_test_case(path):
 
 
 @pytest.mark.sglang_ci
-def test_every_field_of_sglangs_batch_output_is_classified_by_these_tests():
+def test_sglangs_batch_output_has_exactly_the_known_fields():
     fields = list_fields("managers/io_struct.py", "BatchStrOutput") - list_fields("managers/io_struct.py", "BaseBatchReq")
     assert fields == set(" ".join(OUTPUTS.values()).split())
 

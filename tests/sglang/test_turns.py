@@ -47,7 +47,7 @@ def render(instance, path, body):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_turns_have_the_tokens_usage_and_events_of_a_single_server(fleet, path):
+def test_multi_turn_responses_through_the_router_match_those_of_a_single_sglang_server(fleet, path):
     stream = STREAM if "completions" in path else {"stream": True}
     ids = {"return_input_ids_in_sglext": True, "return_output_ids_in_sglext": True} if "chat" in path else {}
     salt = {"cache_salt": f"turns {PATHS.index(path)}"}
@@ -56,7 +56,7 @@ def test_turns_have_the_tokens_usage_and_events_of_a_single_server(fleet, path):
         Case(path, body, ignored=VERSIONS).compare(fleet.single.url, fleet.router.url)
 
 
-def test_decode_streams_the_first_token_at_admission_by_default(fleet):
+def test_sglang_decode_first_token_stream_option_defaults_to_admission(fleet):
     assert fleet.decode.get("/server_info").json()["disaggregation_decode_first_token_stream"] == "admission"  # noqa: S105
 
 
@@ -101,7 +101,7 @@ def test_next_turn_goes_to_the_rank_whose_kv_events_report_its_prefix_and_transf
     assert num_second_bytes == page_bytes * (math.ceil(len(new) / PAGE_SIZE) - len(old) // PAGE_SIZE)
 
 
-def test_rendering_gives_no_tokens_for_a_request_that_sglang_refuses(fleet):
+def test_prompt_tokenization_endpoint_returns_no_tokens_for_an_invalid_chat_request(fleet):
     for body in ({"model": "tiny", "messages": []}, {"messages": 3}, "text"):
         assert render(fleet.prefill, "/v1/chat/completions", body) == []
     assert http.post(fleet.prefill.url + RENDER_PATH, params={"path": "/flush_cache"}, json=[{}]).status_code == 400

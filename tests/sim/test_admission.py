@@ -155,7 +155,7 @@ def test_admission_allows_a_longer_ttft_for_a_longer_prompt(run):
 
 
 @pytest.mark.parametrize(("objective", "num_served"), [("100ms", 2), ("2s", 6)])
-def test_the_tpot_objective_holds_requests_back_but_never_idles_an_instance(run, objective, num_served):
+def test_tight_tpot_objective_rejects_excess_requests_but_still_admits_one_per_instance(run, objective, num_served):
     async def scenario(world):
         results = await flood(world, 6, max_tokens=200)
         assert ["--tpot-objective" in each.error for each in results] == [False] * num_served + [True] * (6 - num_served)
@@ -171,7 +171,7 @@ def test_a_timeout_in_the_queue_is_reported_as_overload(run):
     run(scenario)
 
 
-def test_prefill_pressure_is_proportional_to_outstanding_work(run):
+def test_prefill_pool_pressure_metric_is_proportional_to_the_outstanding_requests(run):
     async def scenario(world):
         results = flood(world, 40)
         await asyncio.sleep(0.1)

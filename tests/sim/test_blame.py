@@ -222,7 +222,7 @@ def test_a_hung_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it
 
 
 @pytest.mark.parametrize(("name", "stream"), [("p0", True), ("d0", False), ("d0", True)])
-def test_requests_leave_an_instance_that_has_stopped_listening(name, stream):
+def test_requests_are_retried_elsewhere_when_their_instance_stops_listening(name, stream):
     async def scenario(world):
         running = asyncio.create_task(world.complete("x" * 8, tokens=8, stream=stream, seconds=15))
         await asyncio.sleep(1 if name == "p0" else 3)

@@ -441,7 +441,7 @@ def test_failover_skips_instances_that_refuse_to_resume_the_stream(simulate):
     simulate(scenario, decode=names)
 
 
-def test_request_that_does_not_stream_outlasts_the_idle_timeout_on_a_drained_instance(simulate):
+def test_long_non_streaming_request_on_a_draining_instance_is_not_timed_out_as_idle(simulate):
     async def scenario(world):
         num_tokens = int(1.5 * get_idle_seconds(world.config) / vllm_world.STEP_SECONDS)
         running, source, target = await start_one_request(world, stream=False, tokens=num_tokens)

@@ -39,7 +39,7 @@ def test_paths_listed_as_slow_or_extended_tests_exist(pytestconfig):
     assert [path for path in SLOW_PATHS + EXTENDED_PATHS if not (pytestconfig.rootpath / path).exists()] == []
 
 
-def test_ci_runs_slow_tests_first_and_leaves_out_only_slow_ones(tmp_path, pytestconfig):
+def test_ci_runs_slow_tests_first_but_skips_slow_benchmark_tests(tmp_path, pytestconfig):
     source = "import pytest\ndef test_quick(): pass\n@pytest.mark.slow\ndef test_slow(): pass\n"
     for folder in ("kvferry/bench", "router"):
         (tmp_path / "suite/tests" / folder).mkdir(parents=True)

@@ -205,7 +205,7 @@ def test_extents_cover_exactly_the_pages_of_a_rank(case: tuple[Side, Side, Pages
 
 
 @given(hand_offs())
-def test_plan_without_a_page_range_covers_all_that_both_block_tables_hold(
+def test_copy_plan_defaults_to_all_layers_and_all_tokens_that_fit_both_block_tables(
     case: tuple[Side, Side, PagesReady, int | None],
 ) -> None:
     src, dst, _, _ = case
@@ -238,7 +238,7 @@ def same(one: Plan, other: Plan) -> None:
 
 
 @given(models().flatmap(lambda model: st.tuples(deployments(model), deployments(model))), st.data())
-def test_the_source_ranks_of_a_target_fill_it_without_overlap(
+def test_sending_ranks_together_write_each_kv_byte_of_a_receiving_rank_exactly_once(
     both: tuple[list[Layout], list[Layout]], data: st.DataObject
 ) -> None:
     sources, targets = both
@@ -333,7 +333,7 @@ def test_plan_between_different_shardings_merges_contiguous_bytes_into_the_fewes
     assert runs(windowed, windowed, APART, PagesReady(0, 4, 0, 12)) == 2 * (3 + 2 + 2 + 3)
 
 
-def test_ranks_that_share_nothing_have_an_empty_plan() -> None:
+def test_nothing_is_copied_between_ranks_with_disjoint_kv_heads_or_layers() -> None:
     left, right = ranks_of(BASE, 2)
     table = (BlockId(0),)
     for dst in (right, replace(left, layers=1, layers_after=3)):

@@ -36,7 +36,7 @@ def test_tokens_pack_to_the_same_bytes_from_any_container_type(tokens):
 
 
 @pytest.mark.skipif(native.prompts is None, reason="the pure-Python fallback remembers no keys")
-def test_next_turn_hashes_its_new_tokens_and_at_most_one_chunk():
+def test_next_conversation_turn_rehashes_fewer_than_1024_of_the_earlier_tokens():
     hash_prompt("turns", MODEL, 16, range(100_000))
     with mock.patch.object(prompt_keys, "_hash_blocks", wraps=prompt_keys._hash_blocks) as hashed:
         assert hash_prompt("turns", MODEL, 16, range(102_000)) == block_keys("turns", MODEL, 16, range(102_000))

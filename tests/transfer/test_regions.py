@@ -79,7 +79,7 @@ def test_sparse_shared_memory_file_of_a_peer_is_not_memory_mapped() -> None:
         whole.close()
 
 
-def test_handshake_response_shares_only_readable_regions(regions: Regions, arena: SharedArena) -> None:
+def test_shm_handshake_does_not_share_memory_that_peers_may_not_read(regions: Regions, arena: SharedArena) -> None:
     regions.register(arena.bytes, arena.fd, readable=False)
     assert regions.descriptors(readable_only=True) == []
     (memory,) = peer_memories(regions.told(Path.SHM), [], 1, readable_only=True)

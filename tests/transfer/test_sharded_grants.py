@@ -50,7 +50,7 @@ def push(source, target, grant):
 
 @pytest.mark.parametrize("dims", [UNIFORM, MIXED])
 @pytest.mark.parametrize("layers", [range(3), range(1, 3)])
-def test_grant_completes_with_its_last_shard(rig, path, dims, layers):
+def test_receive_completes_only_after_every_source_rank_has_sent_its_shard(rig, path, dims, layers):
     target = rig.target(make_layout(dims, layers, block_tokens=8))
     grant = target.gate.open(NUM_TOKENS, checksum_every=1)
     sent = {}
@@ -65,7 +65,7 @@ def test_grant_completes_with_its_last_shard(rig, path, dims, layers):
 
 
 @pytest.mark.parametrize("tp_size", [1, 2, 4])
-def test_grant_fails_if_two_senders_write_overlapping_kv_shards(rig, path, tp_size):
+def test_incoming_transfer_fails_if_two_senders_write_overlapping_kv_shards(rig, path, tp_size):
     target = rig.target(make_layout(UNIFORM))
     grant = target.gate.open(NUM_TOKENS)
     for size in (2, tp_size):
@@ -74,7 +74,7 @@ def test_grant_fails_if_two_senders_write_overlapping_kv_shards(rig, path, tp_si
     assert isinstance(target.gate.failed[grant.grant], ProtocolError)
 
 
-def test_corruption_of_one_shard_fails_the_grant(rig, path):
+def test_corruption_of_one_tp_shard_fails_the_whole_transfer_with_a_checksum_error(rig, path):
     target = rig.target(make_layout(MIXED))
     grant = target.gate.open(NUM_TOKENS, checksum_every=1)
     for tp_rank in range(2):

@@ -142,7 +142,7 @@ def hand_offs(draw: st.DrawFn) -> tuple[Layout, Layout, int, int, list[PagesRead
 
 @given(example=hand_offs(), path=st.sampled_from([Path.SHM, *RDMA, Path.TCP]))
 @settings(max_examples=60)
-def test_every_byte_arrives_in_its_place_and_nowhere_else(
+def test_handoff_writes_every_kv_byte_to_its_destination_and_changes_no_other_memory(
     example: tuple[Layout, Layout, int, int, list[PagesReady]], path: Path
 ) -> None:
     source_layout, target_layout, tokens, cached, spans = example
@@ -168,7 +168,7 @@ def test_every_byte_arrives_in_its_place_and_nowhere_else(
 
 
 @pytest.mark.parametrize("orders", [(CROSS_LAYER, CROSS_LAYER), (CROSS_LAYER, NHD), (NHD, CROSS_LAYER)])
-def test_handoff_can_be_sent_in_chunks_whose_block_tables_pad_the_blocks_already_sent(
+def test_handoff_can_be_sent_in_chunks_with_placeholder_ids_for_the_blocks_already_sent(
     rig: Rig, path: Path, orders: tuple[Any, Any]
 ) -> None:
     target = rig.target(replace(LARGE, order=orders[1]))
@@ -359,7 +359,9 @@ def test_finishing_a_handoff_before_all_its_pages_are_marked_ready_fails_both_si
     [PagesReady(0, 1, 0, 1), PagesReady(2, 2, 8, 1), PagesReady(0, 1, 19, 2), PagesReady(0, 0, 8, 1), PagesReady(0, 1, 8, 0)],
     ids=["cached", "layer", "token", "no layer", "no token"],
 )
-def test_pages_outside_the_grant_are_refused_and_harm_nothing(rig: Rig, path: Path, span: PagesReady) -> None:
+def test_sending_pages_that_the_receiver_did_not_request_raises_and_the_transfer_still_completes(
+    rig: Rig, path: Path, span: PagesReady
+) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20, cached=8)
@@ -417,7 +419,7 @@ def test_abort_completes_only_once_the_pages_are_no_longer_read(rig: Rig, path: 
         assert target.free()
 
 
-def test_handoff_aborted_in_flight_either_completes_intact_or_fails_its_grant(
+def test_handoff_aborted_in_flight_either_arrives_intact_or_fails_at_the_receiver(
     rig: Rig, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "kvferry.transfer.send.link")
@@ -499,7 +501,7 @@ def test_frozen_peer_does_not_hold_a_hand_off_past_its_deadline(rig: Rig, path: 
 # Grants
 
 
-def test_a_grant_revoked_before_its_last_page_refuses_the_rest(rig: Rig, path: Path) -> None:
+def test_handoff_cancelled_midway_by_the_receiver_has_its_remaining_pages_refused(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
@@ -515,7 +517,7 @@ def test_a_grant_revoked_before_its_last_page_refuses_the_rest(rig: Rig, path: P
     assert target.gate.completed == []
 
 
-def test_blocks_of_a_grant_revoked_during_its_writes_are_not_written_once_they_are_free(rig: Rig, path: Path) -> None:
+def test_transfer_cancelled_by_the_receiver_never_writes_to_blocks_after_they_are_freed(rig: Rig, path: Path) -> None:
     target = rig.target(LARGE)
     for delay in (0.0, 0.001, 0.002, 0.004, 0.008, 0.016):
         source = rig.source(POLICIES[path], LARGE)  # a link is mended after this, and lost where the machine stands still
@@ -531,7 +533,7 @@ def test_blocks_of_a_grant_revoked_during_its_writes_are_not_written_once_they_a
         assert (target.arena.bytes == 7).all()
 
 
-def test_expired_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
+def test_receiver_rejects_writes_after_its_block_reservation_has_expired(rig: Rig, path: Path) -> None:
     clock = ManualClock()
     target = rig.target(clock=clock)
     source = rig.source(POLICIES[path])
@@ -546,7 +548,7 @@ def test_expired_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
     target.gate.wait_all_free()
 
 
-def test_a_write_that_ends_after_the_deadline_fails_the_grant(rig: Rig, path: Path) -> None:
+def test_receiver_fails_a_transfer_whose_data_arrives_after_the_deadline(rig: Rig, path: Path) -> None:
     """Here nobody swept the grant in time: its window was open, and its arrival comes too late."""
     clock = ManualClock()
     target = rig.target(clock=clock)
@@ -560,7 +562,7 @@ def test_a_write_that_ends_after_the_deadline_fails_the_grant(rig: Rig, path: Pa
     assert target.gate.completed == []
 
 
-def test_wrong_epoch_or_unknown_grant_accepts_no_pages(rig: Rig, path: Path) -> None:
+def test_transfer_with_a_stale_or_unknown_write_permission_fails_and_changes_no_memory(rig: Rig, path: Path) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     before = target.arena.bytes.copy()
@@ -788,7 +790,9 @@ def test_connect_error_names_a_source_address_that_is_not_local(rig: Rig) -> Non
         source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
 
 
-def test_further_streams_reuse_the_resolved_address_that_responded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_additional_tcp_connections_to_a_hostname_reuse_the_ip_address_that_worked_for_the_first(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.TCP, tcp=TcpOptions(streams=3))
     asked = list[str]()
@@ -809,7 +813,7 @@ def test_further_streams_reuse_the_resolved_address_that_responded(rig: Rig, mon
 # Memory
 
 
-def test_pages_in_private_memory_are_transferred_and_the_report_says_how(rig: Rig) -> None:
+def test_same_host_transfer_from_unshared_memory_succeeds_and_reports_using_process_vm_readv(rig: Rig) -> None:
     target = rig.target()
     source = rig.source(PathPolicy.SHM, private=True)
     grant = target.gate.open(40)
@@ -892,7 +896,7 @@ def test_auto_path_warns_and_uses_tcp_when_shared_memory_fails_on_one_machine(ri
     assert [record.levelname for record in caplog.records if "falling back to TCP" in record.message] == ["WARNING"]
 
 
-def test_socket_path_that_leads_to_another_sidecar_falls_back_to_tcp(rig: Rig, tmp_path: FilePath) -> None:
+def test_transfer_falls_back_to_tcp_if_the_peers_unix_socket_path_reaches_the_wrong_sidecar(rig: Rig, tmp_path: FilePath) -> None:
     """As in two containers of one machine, each with its own files: there the name that a ticket has leads to ourselves."""
     (tmp_path / "ours").mkdir()
     other = Target.make(tmp_path / "ours", name="other")

@@ -53,7 +53,9 @@ def arrived(source: Source, target: Target, grant: Grant) -> Handoff:
 @pytest.mark.parametrize(
     ("every", "limits"), [(1, ()), (3, ()), (3, ("_MAX_INLINE_BYTES",)), (3, ("_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"))]
 )
-def test_intact_pages_complete_the_grant(path: Path, rig: Rig, every: int, limits, monkeypatch) -> None:
+def test_checksummed_transfer_succeeds_when_its_pages_arrive_intact(
+    path: Path, rig: Rig, every: int, limits, monkeypatch
+) -> None:
     """With other blocks and another order there. Without the ``limits``, checksums are computed on other threads."""
     for limit in limits:
         monkeypatch.setattr(checksummer, limit, 0)
@@ -71,7 +73,7 @@ def test_intact_pages_complete_the_grant(path: Path, rig: Rig, every: int, limit
 
 
 @pytest.mark.parametrize("every", [1, 3])
-def test_grant_sent_as_several_partial_handoffs_passes_checksum_verification(path: Path, rig: Rig, every: int) -> None:
+def test_kv_sent_in_several_partial_handoffs_passes_checksum_verification(path: Path, rig: Rig, every: int) -> None:
     layout = replace(LAYOUT, order=CROSS_LAYER)
     target = rig.target(layout)
     source = rig.source(POLICIES[path], layout)
@@ -87,7 +89,9 @@ def test_grant_sent_as_several_partial_handoffs_passes_checksum_verification(pat
 
 
 @pytest.mark.parametrize("every", [1, 3])
-def test_checksums_of_chunks_may_be_repeated_and_reordered(rig: Rig, every: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_completes_although_its_checksum_messages_arrive_duplicated_and_out_of_order(
+    rig: Rig, every: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     notes = []
     send_note = ReconnectingLink.note
     size = LAYOUT.block_tokens
@@ -116,7 +120,7 @@ def test_receiver_of_an_earlier_version_gets_checksums_in_the_old_frame_format(r
     target.gate.wait_complete(grant)
 
 
-def test_a_changed_byte_ends_the_grant_and_names_path_peer_and_block(path: Path, rig: Rig) -> None:
+def test_corrupt_byte_fails_the_transfer_with_an_error_naming_the_transport_peer_and_block(path: Path, rig: Rig) -> None:
     target = rig.target()
     source = rig.source(POLICIES[path])
     chance = random.Random(2)
@@ -151,7 +155,7 @@ def test_writer_of_an_earlier_version_completes_without_checksums(path: Path, ri
     target.gate.wait_complete(grant)
 
 
-def test_grant_without_the_writers_checksums_fails_at_its_deadline(path: Path, rig: Rig) -> None:
+def test_incoming_transfer_times_out_if_the_senders_checksums_do_not_arrive(path: Path, rig: Rig) -> None:
     clock = ManualClock()
     target = rig.target(clock=clock)
     source = rig.source(POLICIES[path])

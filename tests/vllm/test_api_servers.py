@@ -206,7 +206,7 @@ async def test_requests_that_cannot_migrate_finish_after_sigterm(start, flag, nu
     assert "Traceback" not in only.log.read_text()
 
 
-async def test_prefill_instance_stays_until_its_kv_is_fetched(start):
+async def test_terminating_prefill_instance_does_not_exit_until_its_kv_is_fetched(start):
     prefill = await start("prefill", DATA_PARALLEL)
     decode = await start("decode")
     await wait_for_servers(prefill, 2)
@@ -222,7 +222,7 @@ async def test_prefill_instance_stays_until_its_kv_is_fetched(start):
 
 @pytest.mark.parametrize("num_servers", [1, 2])
 @pytest.mark.parametrize("cause", ["SIGTERM", "SIGINT", "death of the engine"])
-async def test_instance_that_delays_its_shutdown_stops_promptly_on_a_signal_or_engine_death(start, cause, num_servers):
+async def test_draining_instance_exits_promptly_on_a_second_signal_or_engine_death(start, cause, num_servers):
     only = await start("only", f"--data-parallel-size={num_servers}")
     await wait_for_servers(only, num_servers)
     reading = asyncio.gather(complete(only.http, 0, 800, FROM_ROUTER), return_exceptions=True)

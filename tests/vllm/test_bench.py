@@ -70,6 +70,6 @@ def test_reuse_benchmark_shows_a_higher_hit_ratio_and_unchanged_output_with_each
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-def test_turn_benchmark_disaggregates_requests_on_every_api(tmp_path: Path) -> None:
+def test_multi_turn_benchmark_uses_disaggregated_prefill_on_every_api(tmp_path: Path) -> None:
     command = PYTHON, "-m", "tests.kvferry.bench.forked_turns", "--vllm-args=--enforce-eager"
     check_turns(command, tmp_path, os.environ | ENVIRONMENT)

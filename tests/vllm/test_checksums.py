@@ -68,7 +68,7 @@ async def test_checksummed_handoffs_succeed_when_prefill_and_decode_are_dispatch
             assert await router.generate(prompts) == expected_tokens(fleet.model, prompts)
 
 
-async def test_drained_requests_move_with_verified_kv(fleet):
+async def test_requests_migrate_off_a_draining_instance_with_kv_checksums_enabled(fleet):
     prompts = make_prompts("move", 4, 40)
     long = {"max_tokens": 200, "ignore_eos": True}
     expected = await asyncio.gather(*(fleet.unchecked.generate([prompt], **long) for prompt in prompts))
@@ -115,7 +115,7 @@ async def test_decode_instance_with_checksums_off_accepts_kv_from_a_prefill_inst
     assert [tokens] == expected_tokens(fleet.model, [prompt])
 
 
-async def test_kv_without_checksums_is_recomputed_with_a_reason(fleet):
+async def test_decode_recomputes_kv_and_logs_why_if_prefill_sends_no_checksums(fleet):
     [prompt] = make_prompts("decode only", 1, 70)
     async with fleet.target.counts(received=0, lost=1):
         tokens = await hand_off_concurrently(fleet.unchecked, fleet.target, prompt, "decode only")

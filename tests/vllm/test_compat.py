@@ -171,13 +171,13 @@ def test_newer_vllm_version_runs_with_one_warning(found):
     assert "not 0.99.0" in warning
 
 
-def test_gpudirect_and_direct_paths_ask_for_a_cache_that_can_be_registered(found):
+def test_connector_asks_vllm_for_registrable_kv_memory_if_transfers_access_the_gpu_directly(found):
     if "access" not in found:
         pytest.skip("this vLLM has no extensible cache")
     assert found["access"] == [[], ["REGISTERS", "LEGACY_IPC"], ["REGISTERS"], *[["REGISTERS", "EXPORTS_FABRIC"]] * 2]
 
 
-def test_routed_experts_rule_out_external_kv_only_on_old_vllm_versions(found):
+def test_returning_moe_expert_ids_conflicts_with_loading_external_kv_only_on_old_vllm_versions(found):
     assert found["loses experts"] == [False, not IS_OFFICIAL]
 
 

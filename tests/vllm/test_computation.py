@@ -125,7 +125,7 @@ async def test_stream_resumes_after_unversioned_weight_updates_only_if_the_tenso
     assert await resume(training.new, LETTERS, cut_after_first_output(whole)) == list_tokens(whole)
 
 
-async def test_stream_on_weights_of_unknown_identity_resumes_only_on_the_same_instance_until_they_change_again(
+async def test_stream_begun_after_an_in_place_weight_edit_resumes_only_on_the_same_instance_with_the_same_weights(
     training, tmp_path
 ):
     with edited_copy(training.model, tmp_path / "edited") as tensors:
@@ -226,7 +226,7 @@ async def test_resuming_instance_adopts_the_original_sampling_defaults(pair, cas
     assert await move(pair.old, pair.new, case, num_events=6) == ("moved", expected)
 
 
-async def test_resuming_instance_adopts_a_prompt_that_it_would_render_differently(pair):
+async def test_migrated_stream_keeps_its_prompt_even_if_the_new_instance_renders_the_chat_template_differently(pair):
     case = build_case(CHAT, 150, chat_template_kwargs={"dated": True}, **FEW_LETTERS)  # It must still run when it moves.
     expected = await read_undisturbed(pair.old, case)
     async with pair.new.counts(received=1):

@@ -118,7 +118,7 @@ async def test_stream_survives_an_engine_core_failure_behind_a_live_api_server(f
         (CHAT, {"max_tokens": 14, "stop": slice(2, 5), "min_tokens": 12, "return_token_ids": True}),
     ],
 )
-async def test_stream_survives_two_connection_cuts_at_every_event(fleet, path, fields):
+async def test_streamed_output_is_unchanged_by_two_disconnects_at_any_position(fleet, path, fields):
     body = {**GREEDY, **PROMPTS[path], **fields, "stop": None}
     cutter = Cutter(fleet.decode[1])
     if "stop" in fields:

@@ -45,7 +45,7 @@ def compare(python, environment, engine, models, *flags):
     return findings
 
 
-def test_fastokens_differs_only_as_documented_on_the_default_model():
+def test_fastokens_matches_the_standard_tokenizer_of_the_default_model_except_as_documented():
     assert compare(preload_vllm(VLLM_PYTHON), ENVIRONMENT, "vllm", [SMOLLM], "--texts=40") == {SMOLLM: FINDINGS[SMOLLM]}
 
 
@@ -54,7 +54,7 @@ def test_fastokens_differs_only_as_documented_on_all_models_with_vllm():
 
 
 @pytest.mark.skipif(not SGLANG_PYTHON, reason="needs SGLang: run make setup-sglang")
-def test_fastokens_differs_only_as_documented_on_all_models_with_sglang():
+def test_fastokens_matches_sglangs_default_tokenizer_on_all_models_except_as_documented():
     findings = compare(SGLANG_PYTHON, CPU_ENVIRONMENT, "sglang", FINDINGS, "--seed=1", "--texts=200")
     assert {"IDs of digits", "IDs of control characters"} <= set(findings[SMOLLM])
     assert findings == FINDINGS | {SMOLLM: findings[SMOLLM]}

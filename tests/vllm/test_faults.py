@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
 @pytest.mark.parametrize(("role", "is_staged"), [("kv_producer", True), ("kv_both", False)])
-async def test_pipeline_parallel_kv_producer_stages_its_kv_instead_of_moving_its_cache_into_the_sidecars_arena(
+async def test_pipeline_parallel_kv_producer_does_not_move_its_kv_cache_into_the_sidecars_shared_memory(
     tmp_path: Path, role: str, is_staged: bool
 ) -> None:
     """With several steps in flight, vLLM defers freeing blocks only on an engine that consumes KV."""
@@ -39,7 +39,9 @@ async def test_pipeline_parallel_kv_producer_stages_its_kv_instead_of_moving_its
 
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_mismatched_engines_recompute_and_a_late_sidecar_is_attached(tmp_path: Path) -> None:
+async def test_engine_attaches_to_a_sidecar_that_starts_late_and_incompatible_decode_engines_recompute_the_kv(
+    tmp_path: Path,
+) -> None:
     draw = random.Random(1)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(length)] for length in (40, 200, 500)]
     right, wrong = (tiny_llama(tmp_path / f"model-{seed}", seed, head_dim=32) for seed in range(2))

@@ -265,7 +265,7 @@ def test_handoff_selects_the_allocated_blocks_of_each_transferred_cache_group_an
                 assert blocks == (real if group.is_transferred else ()), (config, length)
 
 
-def test_requested_block_major_cache_keeps_fingerprints_and_stored_data(allocated):
+def test_switching_to_a_block_major_cache_changes_neither_the_model_fingerprint_nor_the_stored_kv(allocated):
     requested = {config: engine for config, engine in allocated.items() if engine.block_major}
     assert {(config.model, config.cache_dtype) for config in requested} >= {("dense", "auto"), ("dense", "fp8"), ("mla", "auto")}
     for config, engine in requested.items():

@@ -88,7 +88,7 @@ async def name_weights(pair, version):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="the CPU release does not serve /render in development mode")
-async def test_router_derives_the_tokens_of_each_turn_on_every_api(pair):
+async def test_router_tokenizes_each_conversation_turn_like_vllm_for_every_chat_api(pair):
     await check_rendering(pair.prefill.http)
 
 

@@ -120,7 +120,7 @@ async def test_kv_computed_with_dummy_weights_is_never_shared(fleet):
         assert await split(fleet.dummy, fleet.decode, prompts) == expected_tokens(fleet.new, prompts)
 
 
-async def test_reload_weights_drops_stored_kv_and_resumes_sharing(fleet):
+async def test_after_a_weight_reload_instances_share_only_kv_of_the_new_weights(fleet):
     prompts = make_prompts("reload")
     await assert_shares_kv(fleet, fleet.old, prompts)
     for server in fleet.pair:
@@ -168,7 +168,7 @@ async def test_handoff_is_refused_between_engines_that_were_each_updated_once_to
     assert "have different weights" in fleet.decode.log.read_text()
 
 
-async def test_kv_prefilled_before_update_is_not_handed_off_after_it(fleet):
+async def test_kv_prefilled_before_a_weight_update_is_not_handed_off_after_it(fleet):
     prompts = make_prompts("held", count=1)
     params = await fleet.prefill.prefill(prompts[0])
     await fleet.prefill.reload(fleet.new, reset=False)
@@ -333,7 +333,7 @@ async def test_tenants_share_no_cache(fleet, way):
     assert await fleet.prefill.read_counter("prefix_cache_hits") == before
 
 
-async def test_published_weights_are_loaded_under_their_version(fleet):
+async def test_instances_share_kv_again_once_both_have_fetched_the_weights_that_a_trainer_published(fleet):
     prompts = make_prompts("published")
     await assert_shares_kv(fleet, fleet.old, prompts)
 

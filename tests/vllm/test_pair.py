@@ -82,7 +82,9 @@ async def test_split_prefill_shares_a_prompt_between_both_engines(engines: Pair)
 
 
 @pytest.mark.parametrize("client", ["waits", "leaves"])
-async def test_decode_recomputes_the_prefix_of_a_split_prefill_if_its_transfer_stalls(client: str, engines: Pair) -> None:
+async def test_decode_instance_that_computes_a_prompts_suffix_recomputes_the_prefix_if_its_transfer_stalls(
+    client: str, engines: Pair
+) -> None:
     """The prefill sidecar stalls while the decode engine computes the suffix."""
     await skip_unless_prompts_are_split(engines)
     draw = random.Random(client)

@@ -159,13 +159,13 @@ async def test_kv_is_handed_off_for_requests_in_the_format_of_third_party_proxie
 
 
 @pytest.mark.parametrize(("path", "fields"), [(RESPONSES, {}), (GENERATE, {}), (CHAT, {"min_tokens": NUM_TOKENS})])
-async def test_llm_d_hands_off_requests_with_other_token_limits(pair, request, path, fields):
+async def test_kv_is_handed_off_when_llm_d_overrides_max_output_tokens_sampling_params_or_min_tokens(pair, request, path, fields):
     await check(pair, send_as_llm_d, path, make_request(path, request.node.name, **fields), received=1, lost=0)
 
 
 @pytest.mark.parametrize(("send", "path"), [(send_as_orchestrated, RESPONSES), (send_as_unorchestrated, CHAT)])
 @pytest.mark.healthy_fleet
-async def test_production_stack_requests_that_allow_no_handoff_are_recomputed(pair, request, send, path):
+async def test_decode_instance_recomputes_the_prompt_if_the_production_stack_proxy_sets_up_no_handoff(pair, request, send, path):
     await check(pair, send, path, make_request(path, request.node.name), received=0, lost=0)
 
 

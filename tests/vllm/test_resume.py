@@ -124,7 +124,7 @@ async def test_stream_resumes_after_a_connection_cut_at_any_event(fleet, name):
         assert summarize(CASES[name][0], await alone.read(*CASES[name])) == expected
 
 
-async def test_tokens_that_produce_no_event_are_recorded_for_resuming(fleet):
+async def test_reasoning_tokens_hidden_from_the_client_are_recorded_for_resuming_the_stream(fleet):
     case = build_case(CHAT, 100, include_reasoning=False, **SAMPLED, **FEW_LETTERS)
     async with cutting(fleet.prefill[0], fleet.decode[0]) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)

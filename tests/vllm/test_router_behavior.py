@@ -210,7 +210,7 @@ async def test_request_timeout_bounds_a_flowing_stream(fleet):
     assert last["error"]["code"] == "deadline_exceeded"
 
 
-async def test_progress_keeps_a_non_streaming_request_alive(fleet):
+async def test_non_streaming_request_does_not_hit_the_idle_timeout_while_the_engine_generates_tokens(fleet):
     async with start_router([fleet.p1], [fleet.d], "--idle-timeout=6") as router, fleet.d.slowed(0.5):
         assert len(tokens_in(await router.complete(make_prompts(5)[0], max_tokens=20))) == 20
 

@@ -65,7 +65,7 @@ async def fleet(tmp_path_factory):
         yield SimpleNamespace(url=url, routers=routers, instances=instances)
 
 
-async def test_verify_compares_transferred_kv_exactly_only_between_instances_of_the_current_release(fleet):
+async def test_verify_command_skips_the_exact_kv_comparison_if_an_instance_runs_an_earlier_release(fleet):
     status, rows, report = await asyncio.to_thread(verify, fleet.url, "--skip=speed,load")
     assert status == 0
     num_moves = 1 if IS_OFFICIAL else 0  # They need vLLM's V2 model runner, and a current destination.
@@ -86,6 +86,6 @@ async def test_verify_reports_that_a_router_of_an_earlier_release_cannot_compare
     assert all("not compared: copies" in row["detail"] for row in rows["peer"])
 
 
-async def test_verify_finds_a_flipped_kv_bit_in_a_failover(fleet):
+async def test_verify_command_detects_a_bit_flipped_in_the_kv_during_a_failover(fleet):
     async with planting(fleet.instances["decode-0"], "bit", position=1):
         assert await asyncio.to_thread(find_faults, fleet.url, "failover") == {("decode-0", 0, LAYER, 1, "hand-off")}

@@ -73,7 +73,7 @@ async def test_prefill_keeps_sliding_window_blocks_until_decode_has_fetched_them
     await eventually(engines.all_free, "free")
 
 
-async def test_prompts_whose_kv_never_arrives_are_recomputed_in_sequence(engines: Pair) -> None:
+async def test_decode_instance_correctly_recomputes_concurrent_prompts_whose_kv_never_arrives(engines: Pair) -> None:
     """Each takes more blocks then than it was to come to, and others wait with theirs."""
     draw = random.Random(5)
     asked = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(12)]

@@ -48,7 +48,7 @@ def test_feature_is_off_while_any_running_process_reports_it_as_off():
         assert server.submit(list_off).result() == list_off() == []
 
 
-def test_feature_status_of_another_host_changes_only_when_its_exported_reports_are_imported():
+def test_feature_status_changes_are_imported_from_other_hosts_but_own_stale_changes_are_ignored():
     report_off(STORE, "it is lost")
     [outdated] = open_journal().export_changes()
     turned_off, turned_on = subprocess.check_output([sys.executable, "-c", OTHER_ENGINE], text=True).splitlines()
@@ -61,7 +61,7 @@ def test_feature_status_of_another_host_changes_only_when_its_exported_reports_a
     assert list_off() == []
 
 
-def test_child_does_not_write_feature_reports_to_an_unrelated_file_that_reuses_the_descriptor(monkeypatch, tmp_path):
+def test_child_process_does_not_report_disabled_features_into_an_unrelated_file_with_a_reused_fd(monkeypatch, tmp_path):
     monkeypatch.setattr(multiprocessing, "parent_process", object)
     with (tmp_path / "file").open("w") as file:
         monkeypatch.setenv(journal._VARIABLE, f"kvferry-features-0 /proc/self/fd/{file.fileno()}")

@@ -211,7 +211,7 @@ def test_fingerprint_depends_on_content_and_not_on_the_path(tiny_directory: Path
         ({"architectures": ["Qwen3ForCausalLM"]}, {"revision", "model"}),
     ],
 )
-def test_config_change_alters_the_matching_fingerprint_fields(
+def test_editing_the_model_config_changes_only_the_related_fields_of_the_model_fingerprint(
     tiny_directory: Path, tmp_path: Path, changes: dict[str, Any], fields: set[str]
 ) -> None:
     copy = shutil.copytree(tiny_directory, tmp_path / "copy")
@@ -278,7 +278,9 @@ def test_sharded_weights_load_and_every_shard_affects_the_fingerprint(
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("name", ["config.json", "generation_config.json", "model.safetensors.index.json"])
-def test_json_encoding_changes_neither_model_nor_fingerprint(sharded: Path, name: str, encoding: str) -> None:
+def test_text_encoding_of_a_checkpoints_json_files_does_not_change_the_model_or_its_fingerprint(
+    sharded: Path, name: str, encoding: str
+) -> None:
     (sharded / "generation_config.json").write_text('{"eos_token_id": [3, 5]}')
     expected = fingerprint(sharded, F32)
     reference = AutoModelForCausalLM.from_pretrained(sharded, local_files_only=True)
@@ -375,7 +377,7 @@ def test_unusable_weight_shard_index_is_refused(sharded: Path, index: dict[str, 
     refused(sharded, "model.safetensors.index.json names no shards")
 
 
-def test_missing_tokenizer_is_named(tiny_directory: Path) -> None:
+def test_model_without_a_tokenizer_is_refused_with_the_name_of_the_missing_file(tiny_directory: Path) -> None:
     for path in tiny_directory.glob("tokenizer*"):
         path.unlink()
     refused(tiny_directory, "tokenizer.json is missing")

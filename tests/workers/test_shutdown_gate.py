@@ -50,7 +50,7 @@ def engine():
 @pytest.mark.parametrize(
     ("receiver", "ending"), [("group", "release"), ("child", "release"), ("owner", "second signal"), ("owner", "death")]
 )
-def test_engine_delays_sigterm_until_the_shutdown_gate_opens(engine, receiver, ending):
+def test_engine_survives_sigterm_until_it_is_allowed_to_exit_is_signaled_again_or_a_child_dies(engine, receiver, ending):
     owner = engine.owner
     os.kill({"group": -owner.pid, "owner": owner.pid, "child": engine.child}[receiver], signal.SIGTERM)
     assert owner.stdout.readline() == b"leaving\n"

@@ -34,7 +34,7 @@ def test_current_version_has_recorded_messages(request: pytest.FixtureRequest) -
 
 
 @each_record
-def test_recorded_messages_keep_their_meaning(path: Path) -> None:
+def test_messages_recorded_from_earlier_releases_still_decode_to_the_same_values(path: Path) -> None:
     """All that they said is read, and what they could not say yet is as if nobody had said it."""
     for name, recorded in json.loads(path.read_text())["messages"].items():
         now = plain(KINDS[name].read(bytes.fromhex(recorded["bytes"])))

@@ -38,7 +38,7 @@ def part(ranks: int, rank: int, most_ranks: int, number: int, blocks: tuple[Bloc
 
 
 @given(RANKS, RANKS, RANKS)
-def test_each_shard_comes_from_the_rank_with_the_same_heads(ours: int, theirs: int, others: int) -> None:
+def test_kv_shards_are_fetched_from_the_ranks_that_hold_their_heads_across_tp_sizes(ours: int, theirs: int, others: int) -> None:
     most = max(ours, theirs, others)
     blocks = (BlockId(2), BlockId(0))
     taken = set()
@@ -53,7 +53,7 @@ def test_each_shard_comes_from_the_rank_with_the_same_heads(ours: int, theirs: i
     assert taken == set(range(most)), "each is asked for once"
 
 
-def test_engines_of_equal_tp_size_hand_off_their_heads_as_one_shard() -> None:
+def test_kv_heads_of_a_rank_are_not_split_for_a_handoff_between_equal_tp_sizes() -> None:
     shape, _ = pool(4, 3)
     parts = assign_shards(3, 4, 0)
     assert parts == HeadShards(3, 4)

@@ -48,7 +48,7 @@ def test_split_prefill_of_a_long_prompt_is_faster_than_one_engine(power: int, to
     assert seconds(tokens, known, cost) <= most * (cost(tokens) - cost(known))
 
 
-def test_split_point_is_queried_once_and_forgotten_with_the_request() -> None:
+def test_split_prefill_asks_only_once_per_request_how_many_tokens_the_prefill_instance_computes() -> None:
     shares = SplitPoints()
     source = Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
     assert shares.tokens(R, source) is None

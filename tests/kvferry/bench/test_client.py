@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 SMALL = ["bench", "store", "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--json"]
 
 
-def test_store_benchmark_reports_each_store(capsys, monkeypatch):
+def test_store_benchmark_reports_put_and_get_throughput_for_each_compared_backend(capsys, monkeypatch):
     for name in ("KVFERRY_SOCKET_DIR", "KVFERRY_MOONCAKE_NAMESPACE"):  # The benchmark sets them.
         monkeypatch.setenv(name, "")
     assert main([*SMALL, "--against=redis,kvferry-mooncake"]) == 0

@@ -46,7 +46,7 @@ def test_benchmark_report_counts_wrong_elements_in_the_result_of_a_collective(tm
     assert "moe-combine" in (tmp_path / "a.svg").read_text()
 
 
-def test_start_without_torchrun_is_explained(capsys, monkeypatch):
+def test_collective_benchmark_started_without_torchrun_tells_the_user_to_use_it(capsys, monkeypatch):
     monkeypatch.delenv("RANK", raising=False)
     assert main(["bench", "collective", "--backend=gloo"])
     assert "torchrun --nproc-per-node" in capsys.readouterr().err

@@ -13,7 +13,7 @@ def test_linear_fit_of_collective_timings_recovers_latency_and_bandwidth_despite
 
 @pytest.mark.parametrize("local_ranks", [[0] * 3, [0, 1, 2, 3], [*range(8)] * 2, [*range(8)] * 16])
 @pytest.mark.parametrize("directions", [[], ["send"], ["receive"], ["send", "receive"]])
-def test_only_the_slow_rank_is_named(local_ranks, directions):
+def test_only_the_rank_with_low_bandwidth_is_reported_as_slow(local_ranks, directions):
     ends = [("send", "receive").index(each) for each in directions]
     rates = {pair: 10 if any(pair[end] == 1 for end in ends) else 40 + sum(pair) % 9 for pair in choose_pairs(local_ranks)}
     assert {(each.rank, each.direction) for each in rate_ranks(rates) if each.is_slow} == {(1, each) for each in directions}

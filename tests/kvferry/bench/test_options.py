@@ -30,7 +30,7 @@ from kvferry.types import Path
         ("vllm", "--against=Kvferry_Split", "against", (VllmSetup.KVFERRY_SPLIT,)),
     ],
 )
-def test_benchmark_options_accept_ordinary_spellings(name, flag, field, value):
+def test_benchmark_options_accept_unit_suffixes_mixed_case_and_comma_separated_lists(name, flag, field, value):
     config = parse(_BENCHES[name].config, [flag], {"KVFERRY_TRACE": "trace"}, prog=name)
     assert getattr(config, field) == value
 

@@ -58,7 +58,7 @@ def carry_out(regions: Regions, task: Workload) -> None:
     batches=st.integers(1, 64),
     seed=st.integers(0, 1000),
 )
-def test_workload_is_deterministic_disjoint_and_stays_in_its_half_of_the_region(
+def test_benchmark_workload_deterministically_copies_distinct_pages_from_the_lower_to_the_upper_half_of_memory(
     op: Op, pattern: BenchPattern, pages: int, batches: int, seed: int
 ) -> None:
     batches = min(batches, pages)
@@ -165,7 +165,7 @@ def plan(regions: Regions, directory: FilePath, path: Path) -> ChildSpec:
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
-def test_benchmark_process_pair_reads_and_writes_correctly_and_reports_its_timing(
+def test_benchmark_transfers_data_intact_between_two_processes_and_reports_the_timing(
     regions: Regions, tmp_path: FilePath, path: Path
 ) -> None:
     pair = Pair(plan(regions, tmp_path, path))
@@ -183,7 +183,7 @@ def test_benchmark_process_pair_reads_and_writes_correctly_and_reports_its_timin
         pair.close()
 
 
-def test_benchmark_processes_are_suspended_while_another_contender_runs(regions: Regions, tmp_path: FilePath) -> None:
+def test_benchmark_processes_are_suspended_until_it_is_their_turn_to_be_measured(regions: Regions, tmp_path: FilePath) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     try:
         pids = [child.pid for child in pair._children]

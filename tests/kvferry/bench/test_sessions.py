@@ -56,7 +56,7 @@ def test_the_working_set_counts_the_system_prompt_once():
     assert (TWO_SESSIONS.num_tokens, TWO_SESSIONS.max_context) == (3 + 6 + 9, 3 + 9)
 
 
-def test_default_sessions_are_four_times_the_cache_and_fit_into_the_store(tmp_path):
+def test_default_workload_has_four_times_more_kv_than_the_engine_cache_holds_but_fits_in_the_store(tmp_path):
     shape = {"num_hidden_layers": 32, "hidden_size": 4096, "num_attention_heads": 32, "num_key_value_heads": 8}  # Llama 3 8B
     (tmp_path / "config.json").write_text(json.dumps(shape))
     workload = draw_workload(CONFIG)
@@ -84,7 +84,7 @@ def test_memory_pressure_workload_starts_and_ends_sessions_and_overflows_the_sto
     assert workload.max_context <= memory.cache_tokens < memory.store_bytes / memory.token_bytes
 
 
-def test_memory_pressure_workload_pauses_sessions_like_the_agent_trace():
+def test_memory_pressure_workload_has_the_expected_distribution_of_pauses_between_turns():
     turns = draw_workload(replace(CONFIG, pressure=True, sessions=300, turns=12, tool_tokens=1)).turns
     times = {(turn.session, turn.number): turn.seconds for turn in turns}
     assert list(times.values()) == sorted(times.values())

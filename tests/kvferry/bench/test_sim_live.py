@@ -40,7 +40,7 @@ async def test_all_mock_engines_tokenize_so_that_vllm_router_can_match_prefixes(
 
 
 @pytest.mark.slow
-def test_small_run_serves_every_request(capsys):
+def test_sim_live_command_serves_every_request_of_a_small_workload(capsys):
     flags = "--model=llama-3-8b --requests=10 --output-tokens=4 --prefill=2 --decode=1 --json"
     assert main(["sim", "live", *flags.split()]) == 0
     joint, prefix = json.loads(capsys.readouterr().out)["rows"]

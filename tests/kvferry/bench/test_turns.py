@@ -158,7 +158,7 @@ def test_engine_token_counters_decide_whether_a_turn_is_a_valid_benchmark_sample
 
 
 @pytest.mark.parametrize(("sent_mb", "flaw"), [(0.05, ""), (0, "not split")])
-def test_sglang_turn_is_a_valid_sample_only_if_kv_was_sent(sent_mb, flaw):
+def test_benchmark_counts_an_sglang_conversation_turn_only_if_prefill_transferred_kv(sent_mb, flaw):
     tokens = 'sglang:prompt_tokens_total{is_streaming="true"} 10000\nsglang:cached_tokens_total{cache_source="device"} 9700\n'
     prefill = parse_counters(f"{tokens}sglang:kv_transfer_total_mb_sum {sent_mb}\n")
     assert find_flaw(prefill, parse_counters(tokens), 256, DecodeCache.WARM) == flaw
@@ -179,7 +179,7 @@ def test_latency_ratios_between_deployments_compare_the_same_conversation_turns(
 
 @pytest.mark.parametrize("engine", [Engine.VLLM, Engine.SGLANG])
 @pytest.mark.parametrize("fastokens", [False, True])
-def test_engines_get_the_same_tokenizer_and_gpus_of_their_own(engine, fastokens, tmp_path, monkeypatch):
+def test_benchmarked_engines_use_the_same_tokenizer_and_separate_gpus(engine, fastokens, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.bench.turns.setups.list_gpus", lambda: list("01234"))
     (tmp_path / "config.json").write_text('{"num_attention_heads": 1, "hidden_size": 32, "num_hidden_layers": 1}')
     specs = Deployment(BenchTurnsConfig(engine=engine, fastokens=fastokens), tmp_path, 4096).specs

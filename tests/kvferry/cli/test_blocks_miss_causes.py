@@ -49,7 +49,9 @@ def test_miss_is_attributed_to_layout_only_for_the_tokens_stored_under_another_b
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.sampled_from([None, *MissReason])), max_size=5), st.integers(0, 300))
-def test_refined_miss_causes_cover_each_block_exactly_once(fates: list[tuple[int, MissReason | None]], tokens: int) -> None:
+def test_breakdown_of_a_lookup_by_miss_cause_covers_each_block_exactly_once(
+    fates: list[tuple[int, MissReason | None]], tokens: int
+) -> None:
     parts = []
     first = 0
     for blocks, missed in fates:

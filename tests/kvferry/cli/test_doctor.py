@@ -91,7 +91,7 @@ def test_invalid_option_is_a_usage_error(flag: str, capsys: pytest.CaptureFixtur
     assert f"{flag.partition('=')[0]} cannot be" in capsys.readouterr().err
 
 
-def test_options_accept_ordinary_spellings(capsys: pytest.CaptureFixture[str]) -> None:
+def test_option_values_tolerate_spaces_letter_case_and_unit_suffixes(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ("--pool-bytes", "2 mib", "--require", "TCP, RDMA", "--host", " 127.0.0.1 ")
     _, found = run_json(capsys, *flags, "--listen", "tcp://127.0.0.1:0", "--wait", "50ms")
     assert "need 2.0 MiB" in row_of(found, "memory")["why"]
@@ -156,7 +156,7 @@ def test_password_is_not_printed_in_errors(flag: str, password: str, capsys: pyt
     assert "s3cret" not in "".join(capsys.readouterr())
 
 
-def test_without_memfd_arenas_are_slow_and_limited_by_dev_shm(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_memfd_doctor_reports_shared_memory_as_slow_and_limited_by_dev_shm(monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(name: str, flags: int = 0) -> int:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
@@ -181,7 +181,7 @@ def machine(root: Path, files: dict[str, str]) -> Path:
 
 
 @pytest.mark.parametrize(("free", "state"), [(1024, CheckState.OK), (511, CheckState.SLOW), (0, CheckState.SLOW)])
-def test_huge_pages_must_be_enough_for_the_arena(free: int, state: CheckState, tmp_path: Path) -> None:
+def test_doctor_warns_if_there_are_too_few_free_huge_pages_for_the_kv_pool(free: int, state: CheckState, tmp_path: Path) -> None:
     info = f"MemAvailable: 1 kB\nHugepagesize: 2048 kB\nHugePages_Free: {free}\nHugePages_Rsvd: 0\n"
     row = memory.huge_pages(GIB, machine(tmp_path, {"proc/meminfo": info}))
     assert row.state is state
@@ -223,14 +223,14 @@ def test_denied_access_to_peer_memory_does_not_prevent_serving(reader: str, said
     assert not row.prevents_serving
 
 
-def test_failure_to_pass_descriptors_prevents_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_a_fatal_problem_if_unix_sockets_cannot_pass_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.recv_fds", lambda sock, size, count: (b"x", [], 0, None))
     row = network.descriptor_passing()
     assert row.prevents_serving
     assert "without the descriptor" in row.why
 
 
-def test_failure_to_create_unix_sockets_prevents_serving(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_doctor_reports_a_failure_to_create_unix_sockets_as_fatal(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     deep = tmp_path / ("x" * 100)  # a socket's whole name has at most 107 bytes
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))

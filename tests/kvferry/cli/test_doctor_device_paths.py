@@ -48,7 +48,7 @@ def make_outcomes(*results, engine=Engine.VLLM):
         ((Fault.UNAVAILABLE, 40, 30), None, "needs the staged path"),
     ],
 )
-def test_recommended_device_path_follows_the_measured_outcomes(results, setting, why):
+def test_doctor_recommends_a_gpu_transfer_method_from_its_measurements(results, setting, why):
     row = recommend(make_outcomes(*results))
     assert row.data.get("device_path") == setting
     assert why in row.why
@@ -62,7 +62,7 @@ def test_recommended_setting_is_shown_for_each_engine_and_the_chart():
 
 
 @pytest.mark.parametrize("fault", Fault)
-def test_doctor_fails_only_if_staging_or_the_required_device_path_fails_or_bytes_are_corrupted(fault):
+def test_doctor_treats_a_fault_on_an_optional_transfer_path_as_fatal_only_if_it_corrupts_data(fault):
     outcomes = make_outcomes(fault, fault, fault)
     assert [describe(each, DevicePath.NIXL).prevents_serving for each in outcomes] == [True, fault is Fault.CORRUPT, True]
 
@@ -133,7 +133,7 @@ def test_device_path_failure_on_one_gpu_is_reported_on_both_hosts_and_other_path
         (Fault.HUNG, 0.05, "step prepare did not end in time"),
     ],
 )
-def test_rank_that_crashes_or_hangs_is_reported_and_replaced(monkeypatch, fault, seconds, why):
+def test_doctor_reports_and_replaces_a_test_process_that_crashes_or_hangs(monkeypatch, fault, seconds, why):
     monkeypatch.setattr(ranks, "COMMAND", (sys.executable, "-m", scripted_rank.__name__, f"{fault.value}:rdma:prepare:0:1"))
     with closing(ranks.Ranks(1)) as started:
         assert started.call("open", [(0, Engine.VLLM, DevicePath.RDMA)], time.monotonic() + 60) == [(7100, 8)]
@@ -146,13 +146,13 @@ def test_rank_that_crashes_or_hangs_is_reported_and_replaced(monkeypatch, fault,
 
 
 @pytest.mark.parametrize("flags", [(), ("--device-path=auto",)])
-def test_peer_doctor_without_the_device_path_check_is_reported_and_still_gets_the_network_checks(create, meet, flags):
+def test_doctor_reports_a_peer_that_cannot_test_gpu_transfers_and_still_tests_the_network(create, meet, flags):
     ours, theirs = meet(create(1, *flags), None)
     assert (ours["device paths"].state, ours["device paths"].prevents_serving) == (CheckState.MISSING, bool(flags))
     assert list(theirs) == ["TCP to 127.0.0.1", "RDMA to 127.0.0.1"]
 
 
-def test_host_without_a_gpu_fails_both_doctors(create, meet):
+def test_two_host_doctor_check_fails_on_both_hosts_if_one_has_no_gpu(create, meet):
     without, other = meet(create(0), create(8, PEER))
     assert without["device paths"].prevents_serving
     assert other["device paths"].prevents_serving

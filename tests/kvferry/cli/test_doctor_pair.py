@@ -86,7 +86,7 @@ def test_doctor_transfers_a_test_page_over_each_pair_of_rdma_ports(machine: Path
         assert {row.state for row in rows.values()} == {CheckState.OK}
 
 
-def test_hosts_without_devices_still_measure_tcp(machine: Path) -> None:
+def test_doctor_measures_tcp_throughput_between_hosts_without_rdma_devices(machine: Path) -> None:
     for needed in (True, False):
         for rows in both(needed):
             assert [row.state for row in rows.values()] == [CheckState.SLOW if needed else CheckState.OK, CheckState.MISSING]
@@ -218,7 +218,9 @@ def impostor() -> Iterator[Callable[[bytes], str]]:
         ),
     ],
 )
-def test_peer_that_is_not_a_doctor_is_rejected(says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path) -> None:
+def test_two_host_check_fails_if_the_peer_is_not_running_kvferry_doctor(
+    says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path
+) -> None:
     add(machine, "mlx5_0")
     *_, last = pair.examine("", impostor(says), SECONDS, False)
     assert (last.what, last.prevents_serving) == ("other host", True)

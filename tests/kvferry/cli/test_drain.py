@@ -64,7 +64,7 @@ def test_unreachable_router_is_a_one_line_error(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize("spelling", ["{}", "http://{}/v1", " HTTP://{}/v1/ ", "{}/", "http://{}/admin"])
-def test_router_url_spellings_reach_the_router(router, spelling, capsys):
+def test_drain_accepts_a_router_url_with_or_without_a_scheme_or_path(router, spelling, capsys):
     assert main(["drain", "decode-0", "--router", spelling.format(router.removeprefix("http://"))]) == 2
     assert "knows gone" in capsys.readouterr().err
 

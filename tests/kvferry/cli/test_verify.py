@@ -57,7 +57,7 @@ def test_verify_summary_says_if_nothing_or_only_speed_was_checked():
     assert summarize([off, Row("speed", "p → d", "right", "")]) == "Passed: 1 right, 1 off. Only speed was checked, not the KV."
 
 
-def test_report_names_no_host():
+def test_verify_report_does_not_leak_host_names_addresses_or_paths():
     names = {"gpu7.corp-8000-ab": "prefill", "gpu7.corp-8000-ab2": "decode", "http://10.0.0.9:8000": "decode"}
     instances = {name: pb.Instance(name=name, role=role, model="/home/ann/llama") for name, role in names.items()}
     rows = [
@@ -97,7 +97,7 @@ async def test_clean_up_evicts_all_stored_prompts_that_share_a_prefix():
 
 
 @pytest.mark.parametrize(("min_read_tokens", "outcome"), [(100, "right"), (5000, "not tested")])
-async def test_verify_retries_a_store_tier_with_longer_prompts_and_compares_loaded_kv_with_the_original(
+async def test_verify_command_tries_longer_prompts_to_get_a_store_hit_and_checks_the_loaded_kv(
     monkeypatch, min_read_tokens, outcome
 ):
     async def call(request, response):
@@ -177,7 +177,7 @@ async def test_verify_retries_a_prompt_that_misses_the_object_tier_and_reports_n
     assert [row.outcome for row in await job.run()] == [outcome]
 
 
-async def test_verify_retries_a_text_only_failover_with_another_prompt_if_the_stream_cannot_continue():
+async def test_verify_command_repeats_an_inconclusive_failover_check_with_another_prompt():
     reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
     reasons.append("d has continued from the prompt alone")
 
@@ -308,7 +308,7 @@ def test_failed_clean_up_does_not_put_the_routers_address_into_the_report(router
     assert (status, rows[-1]["check"], "corp" in str(rows)) == (1, "clean-up", False)
 
 
-def test_verify_shows_progress_while_it_checks_a_route(router, tmp_path, monkeypatch, capsys):
+def test_verify_prints_its_prompt_count_while_a_check_is_running(router, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("kvferry.cli.verify.command._PROGRESS_SECONDS", 0)
     assert router.verify(tmp_path)[0] == 0
     output = capsys.readouterr().out
@@ -316,7 +316,7 @@ def test_verify_shows_progress_while_it_checks_a_route(router, tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("num_released", [3, 4])
-def test_verify_finds_the_one_upgraded_router_among_four(router, tmp_path, monkeypatch, num_released):
+def test_verify_uses_the_newer_audit_api_if_any_router_replica_supports_it(router, tmp_path, monkeypatch, num_released):
     numbers = cycle(range(4))
 
     async def send(_, method, request):

@@ -66,7 +66,7 @@ for quoted in (
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_records_hold_no_keys_or_control_characters_and_cannot_be_forged(log_format):
+def test_logging_untrusted_text_cannot_leak_credentials_emit_control_characters_or_forge_log_lines(log_format):
     command = [sys.executable, "-c", UNTRUSTED_SCRIPT, log_format]
     lines = (log := subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr).splitlines()
     assert all(line.isprintable() for line in lines)

@@ -9,7 +9,7 @@ import pytest
 from kvferry.common.memfd import create_memfd, is_shrink_sealed, seal_size
 
 
-def test_memfd_works_without_the_standard_function(monkeypatch):
+def test_memfd_is_created_and_sealed_even_if_python_lacks_os_memfd_create(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     with os.fdopen(create_memfd("test"), "wb") as file:
         file.truncate(4096)

@@ -43,7 +43,7 @@ def test_flags_override_variables_which_override_the_file(load):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_file_accepts_ordinary_spellings(load, encoding):
+def test_config_file_accepts_option_names_in_any_case_with_dashes_or_underscores(load, encoding):
     text = '[Router]\r\nSPLIT_PREFILL = "Idle"\r\n--prefill = ["a:1", "b:2"]\r\ndie_with_parent = true\r\nstop-seconds = 1.5'
     config = load("router", text.encode(encoding))
     assert (config.share_prompts, config.die_with_parent, config.stop_seconds) == (SharePrompts.IDLE, True, 1.5)

@@ -123,7 +123,7 @@ def test_every_numeric_option_refuses_nonsense(text):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_blank_variables_are_unset(command, capsys):
+def test_blank_environment_variables_are_treated_as_unset(command, capsys):
     names = [field.name for each, field in FIELDS if each == command and field.default is not dataclasses.MISSING]
     assert read(command, **{f"KVFERRY_{name.upper()}": " \n" for name in names}) == read(command)
     assert capsys.readouterr().err == ""
@@ -154,7 +154,7 @@ def test_split_prefill_is_an_alias_of_share_prompts():
         ("doctor --wait 5", "--peer h:1", "--wait has no effect"),
     ],
 )
-def test_option_warns_only_in_a_mode_that_ignores_it(line, remedy, warning, capsys):
+def test_cli_flag_causes_a_warning_only_if_other_settings_make_it_ineffective(line, remedy, warning, capsys):
     read(line)
     assert warning in capsys.readouterr().err
     read(f"{line} {remedy}")
@@ -167,7 +167,7 @@ def test_quota_option_that_is_probably_a_mistake_prints_a_warning(quota, warning
     assert warning in capsys.readouterr().err
 
 
-def test_only_misspelled_variables_warn(capsys):
+def test_unknown_environment_variable_causes_a_warning_only_if_it_looks_like_a_typo(capsys):
     others = {"KVFERRY_PREFILL": "2", "KVFERRY_SERVICE_HOST": "10.96.0.7", "KVFERRY_DIRECTORY_PORT": "tcp://10.96.0.8:7000"}
     read("daemon", KVFERRY_POOL_BYTE="2Gi", **others)
     (line,) = capsys.readouterr().err.splitlines()

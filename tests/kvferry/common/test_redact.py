@@ -47,5 +47,5 @@ def test_keeps_text_without_credentials(text):
     st.sampled_from(["redis://:{}@host", "s3://key:{}@bucket/kv?x=1", "http://host:1?key={}", "redis://u:{0}@host?password={0}"]),
     st.sampled_from(["{}", "cannot use {!r}: refused", "a {0} b {0}"]),
 )
-def test_no_part_of_a_password_survives(password, url, message):
+def test_redaction_removes_every_part_of_a_password_in_a_url(password, url, message):
     assert "Z" not in redact(message.format(url.format(password)))

@@ -63,7 +63,7 @@ def test_silent_collector_does_not_block_the_exit():
         assert run(environment, flush_seconds=0.2).stdout == "True True\n"
 
 
-def test_missing_sdk_only_warns(receiver):
+def test_missing_opentelemetry_sdk_disables_tracing_with_a_warning(receiver):
     done = run(receiver.environment, "import sys; sys.modules['opentelemetry'] = None")
     assert done.stdout == "False False\n"
     assert "pip install 'kvferry[otel]'" in done.stderr

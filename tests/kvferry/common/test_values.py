@@ -45,7 +45,7 @@ def test_option_value_parsers_refuse_malformed_or_too_large_input(kind, text):
 
 
 @given(st.floats(0, 1e18), st.integers(0, 2**63 - 1))
-def test_plain_numbers_round_trip(real, whole):
+def test_numeric_option_values_are_unchanged_by_formatting_and_parsing(real, whole):
     assert values.parse_duration(repr(real)) == values.parse_number(repr(real)) == real
     assert values.parse_count(str(whole)) == values.parse_size(values.format_size(whole)) == whole
 

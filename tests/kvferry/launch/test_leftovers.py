@@ -77,7 +77,7 @@ def list_existing(*paths):
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_stop_leaves_only_the_logs(cluster, tmp_path, is_killed):
+async def test_stopping_a_local_cluster_cleans_up_everything_except_its_logs(cluster, tmp_path, is_killed):
     child, _, memory, cache = await wait_for_start(cluster, 0)
     if is_killed:
         os.kill(cluster.pids["prefill-0-daemon"], signal.SIGKILL)

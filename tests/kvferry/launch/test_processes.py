@@ -66,7 +66,7 @@ def test_up_points_the_router_at_the_vllm_instances_that_it_starts(monkeypatch: 
     assert '"/run/k/decode-0"' in servers[2][-1]
 
 
-def test_vllm_instances_have_stores_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_instances_get_a_kv_store_only_if_store_bytes_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     config = UpConfig(prefill=2, disk_dir=Path("/d"), object_url="s3://b")
     with pytest.raises(ConfigError, match=r"cannot use --disk-dir, --object-url:.*--store-bytes"):

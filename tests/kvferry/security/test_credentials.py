@@ -100,7 +100,7 @@ def test_doctor_reports_plaintext_invalid_and_expiring_certificates(pki):
     assert "Renew it" in row.hint
 
 
-def test_certs_renews_and_keeps_the_ca_hosts_trust_and_file_modes(tmp_path, pki):
+def test_renewing_certificates_preserves_trusted_cas_host_names_and_file_permissions(tmp_path, pki):
     root = tmp_path / "certs"
     assert cli.main(["certs", str(root), "--hosts", "Redis, 10.0.0.1,*.example.com,[fd00::1]"]) == 0
     assert {path.stat().st_mode & 0o777 for path in root.glob("*/tls.key")} == {0o600}
@@ -116,7 +116,7 @@ def test_certs_renews_and_keeps_the_ca_hosts_trust_and_file_modes(tmp_path, pki)
     assert read_hosts(root / "server")[3:] == ["redis", "10.0.0.1", "*.example.com", "fd00::1"]
 
 
-def test_certs_never_replaces_the_certificates_of_another_ca(pki, capsys):
+def test_certs_command_does_not_overwrite_certificates_issued_by_another_ca(pki, capsys):
     key = (pki / "router/tls.key").read_bytes()
     assert cli.main(["certs", str(pki.root)]) == 2
     assert "has certificates but no CA" in capsys.readouterr().err

@@ -89,7 +89,7 @@ async def test_only_sidecars_are_admitted(cluster, pki):
     await eventually(are_counted, "the refusals are counted")
 
 
-async def test_caller_requires_the_sidecar_role_of_the_server(pki):
+async def test_handoff_client_rejects_a_server_whose_certificate_is_not_a_sidecars(pki):
     security.configure(pki / "sidecar")
     bundle = security.Credentials(pki / "router").get()
 

@@ -44,7 +44,7 @@ def test_rejection_preserves_goodput_under_overload(sim, steady):
     assert reject["unserved"] > 0.3
 
 
-def test_oversized_requests_are_reported(sim, steady):
+def test_simulator_warns_about_requests_that_do_not_fit_in_the_kv_cache(sim, steady):
     result = sim(f"{steady} --kv-tokens=4000 --max-instances=4", 1)
     assert (result["best"], result["rows"][0]["ttft_mean"]) == (None, None)
     assert "60 requests do not fit" in result["warnings"][0]

@@ -119,7 +119,7 @@ def test_simulated_links_share_bandwidth_with_max_min_fairness():
             assert any(spare[link] < 1e-9 and all(rates[each] < rate + 1e-9 for each in flows if link in each) for link in route)
 
 
-def test_flow_speeds_up_when_another_ends_and_directions_are_independent():
+def test_simulated_transfer_shares_bandwidth_only_with_active_transfers_in_the_same_direction():
     fabric = Fabric(Environment(), SPEC)
     short = fabric.transfer("prefill-0", "decode-0", 1000)
     long = fabric.transfer("prefill-0", "decode-1", 5000)

@@ -43,7 +43,7 @@ def test_alternative_trace_formats_parse_to_the_same_requests(text, read):
     ]
 
 
-def test_only_full_blocks_are_shared(read):
+def test_trace_requests_get_prefix_cache_keys_only_for_full_blocks(read):
     first, second = read(JSONL)
     assert (len(first.keys), second.keys) == (2, first.keys[:1])
 

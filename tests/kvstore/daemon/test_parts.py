@@ -45,7 +45,7 @@ NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", 
     cached=st.integers(0, 30),
     owed=st.integers(0, 30),
 )
-def test_page_range_is_clipped_to_the_uncached_tokens_of_its_grant(
+def test_page_range_is_clipped_to_the_tokens_that_the_receiver_still_needs(
     first: int, count: int, layers: int, cached: int, owed: int
 ) -> None:
     grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (), cached + owed, cached)
@@ -123,7 +123,7 @@ async def test_node_change_is_announced_to_the_directory_at_once(monkeypatch: py
     task.cancel()
 
 
-async def test_directory_announcer_can_be_cancelled_just_as_a_node_change_wakes_it() -> None:
+async def test_task_that_registers_the_node_in_the_directory_stops_if_cancelled_while_waking_up() -> None:
     directory = FlakyDirectory()
     announcer = Announcer(directory, lambda: NODE)
     task = asyncio.create_task(announcer.run())
@@ -205,7 +205,9 @@ async def test_background_call_is_retried_until_its_thread_can_be_started(monkey
 
 
 @pytest.mark.parametrize("lacking", ["descriptors", "threads"])
-async def test_failure_to_create_a_doorbell_is_retryable(lacking: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_attach_fails_with_a_retryable_error_if_the_sidecar_is_out_of_descriptors_or_threads(
+    lacking: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made: list[int] = []
 
     def rung(*descriptors: int) -> Doorbell:
@@ -276,7 +278,7 @@ def test_invalid_socket_directory_is_refused(tmp_path: Path) -> None:
         SocketDir(shared / "memory.sock")
 
 
-def test_data_port_is_exclusive_and_advertises_its_bound_port() -> None:
+def test_transfer_listener_binds_its_port_exclusively_and_advertises_the_actual_port_number() -> None:
     port = DataPort("127.0.0.1:0", "")
     number = int(port.listen.rpartition(":")[2])
     assert port.advertised == port.listen == f"127.0.0.1:{number}"

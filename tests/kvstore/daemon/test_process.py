@@ -104,7 +104,9 @@ async def test_sockets_of_a_killed_sidecar_are_reused_but_not_those_of_a_live_on
             pass
 
 
-async def test_sidecar_announces_its_worker_and_changes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sidecar_updates_the_directory_at_once_when_its_worker_attaches_or_detaches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(announcer, "ANNOUNCE_SECONDS", 1000.0)  # so that nothing but the change itself is told
     monkeypatch.setattr(announcer, "TTL_SECONDS", 1000.0)
     async with daemons(tmp_path, "n") as (directory, (daemon,)):

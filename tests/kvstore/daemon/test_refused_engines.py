@@ -39,7 +39,7 @@ async def expect_refusal(folder, error=MemoryUnavailableError, **options):
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-async def test_ready_and_errors_give_the_reason_until_the_engine_attaches(kind, tmp_path):
+async def test_readiness_endpoint_and_request_errors_say_why_the_sidecar_refused_an_engine_until_it_attaches(kind, tmp_path):
     async with cluster_in(tmp_path) as cluster, serving([], wait_ready=False) as router:
 
         async def shows_reason(is_expected):
@@ -61,7 +61,7 @@ async def test_ready_and_errors_give_the_reason_until_the_engine_attaches(kind, 
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-async def test_request_that_cannot_be_placed_gives_the_reason(kind, tmp_path):
+async def test_no_workers_error_says_why_the_sidecar_refused_its_engine(kind, tmp_path):
     async with cluster_in(tmp_path) as cluster:
         sidecar = await cluster.sidecar("d")
         await expect_refusal(tmp_path, kind=kind)
@@ -72,7 +72,7 @@ async def test_request_that_cannot_be_placed_gives_the_reason(kind, tmp_path):
 
 
 @pytest.mark.parametrize("successor", [{"rank": 1, "tp_size": 2}, {"rank": 0, "tp_size": 1}])
-async def test_refusal_of_one_rank_lasts_until_it_attaches_or_the_engine_has_other_ranks(successor, tmp_path):
+async def test_sidecar_reports_a_ranks_attach_error_until_that_rank_attaches_or_the_tp_size_changes(successor, tmp_path):
     async with cluster_in(tmp_path) as cluster:
         sidecar = await cluster.sidecar("d")
 
@@ -87,7 +87,7 @@ async def test_refusal_of_one_rank_lasts_until_it_attaches_or_the_engine_has_oth
             assert not sidecar.describe().attach_error
 
 
-async def test_refusal_of_a_second_engine_is_not_announced(tmp_path):
+async def test_sidecar_status_shows_no_attach_error_after_it_refuses_a_second_engine(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         sidecar = await cluster.sidecar("d")
         async with attach(tmp_path):
@@ -99,7 +99,9 @@ async def test_refusal_of_a_second_engine_is_not_announced(tmp_path):
     ("method", "opening"),
     [(api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, wants_store=True)), (api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0))],
 )
-async def test_store_that_cannot_be_allocated_is_announced(method, opening, tmp_path, monkeypatch):
+async def test_sidecar_reports_an_attach_error_if_it_cannot_allocate_memory_for_the_kv_store(
+    method, opening, tmp_path, monkeypatch
+):
     async with cluster_in(tmp_path) as cluster:
         sidecar = await cluster.sidecar("d", store_bytes=1 << 20)
         monkeypatch.setattr(Sidecar, "_allocate", mock.AsyncMock(side_effect=MemoryUnavailableError("out of memory")))

@@ -146,7 +146,7 @@ async def test_ranks_share_one_control_and_data_address(sizes, max_tp_size, path
             await call(node.control, api.GET_HANDOFF, "declined")
 
 
-async def test_engine_with_the_listen_setting_serves_handoffs_on_its_own_address(tmp_path):
+async def test_engine_serves_handoffs_on_its_configured_listen_address(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         await cluster.sidecar("p")
         await cluster.sidecar("d")
@@ -191,7 +191,7 @@ async def test_engine_shutdown_closes_the_descriptors_of_the_shared_memory_arena
     await eventually(lambda: asyncio.sleep(0, list_arenas() <= before), "the arenas are closed", 30)
 
 
-async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatch):
+async def test_sidecar_registers_its_memory_on_a_background_thread_and_not_again_after_an_engine_restart(tmp_path, monkeypatch):
     threads = []
     register = Regions.register
 
@@ -213,7 +213,7 @@ async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatc
     assert threading.current_thread() not in threads
 
 
-async def test_default_arena_grows_to_the_size_of_the_kv_cache(tmp_path, monkeypatch):
+async def test_sidecars_default_pool_memory_grows_to_fit_the_engines_kv_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(sidecar_module, "DEFAULT_POOL_BYTES", POOL_BYTES)
     large = replace(LAYOUT, heads=4, blocks=200)
     async with cluster_in(tmp_path) as cluster:
@@ -222,7 +222,7 @@ async def test_default_arena_grows_to_the_size_of_the_kv_cache(tmp_path, monkeyp
         assert node.arena_bytes >= large.pool_bytes // 2 > POOL_BYTES
 
 
-async def test_drain_waits_for_the_engine_and_migrates_every_store(tmp_path, monkeypatch):
+async def test_drain_waits_for_running_requests_and_migrates_every_ranks_cached_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "SETTLED_SECONDS", 0.0)
     async with cluster_in(tmp_path) as cluster:
         leaving, staying = [

@@ -312,7 +312,7 @@ async def test_cleanup_of_a_departed_store_does_not_scan_the_block_entries_of_ot
 
 @in_redis
 @pytest.mark.parametrize("earlier_release", ["wrote", "cleaned", "absent"])
-async def test_departed_stores_entries_are_all_removed_even_beside_an_earlier_release(
+async def test_departed_nodes_block_entries_are_all_removed_even_if_an_earlier_release_shares_the_redis_directory(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch, earlier_release: str
 ) -> None:
     monkeypatch.setattr(redis_placements, "_CLEANING_MS", 1)

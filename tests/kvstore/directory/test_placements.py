@@ -97,7 +97,9 @@ def test_block_report_beyond_the_directorys_entry_limit_is_refused(monkeypatch: 
     assert placements.locate(KEYS) == (Replica(NODES[0], 3),)
 
 
-def test_full_directory_still_accepts_removals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_directory_at_its_entry_limit_rejects_new_blocks_but_still_applies_removals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(placements_module, "_MAX_PLACEMENTS", 3)
     placements = Placements()
     placements.report(InventoryReport(NODES[0], tuple(KEYS[:3])))

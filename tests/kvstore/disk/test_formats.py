@@ -48,7 +48,7 @@ def count_slots(directory: Path) -> float:
     return sum(path.stat().st_size for path in directory.rglob("blocks")) / 4096
 
 
-def test_blocks_of_an_inactive_kv_format_stay_readable_until_their_files_are_truncated_or_deleted(tmp_path: Path) -> None:
+def test_disk_blocks_of_a_previous_model_or_layout_stay_readable_while_their_files_are_intact(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b", tmp_path / "missing"]
     written = []
     for seed, slots in enumerate(([0, 1], [2, 3])):
@@ -102,7 +102,7 @@ def test_kv_formats_share_the_disk_and_the_least_recently_used_one_shrinks_first
     assert list(tmp_path.iterdir()) == [paths["c"]]
 
 
-def test_lowering_the_disk_limit_shrinks_inactive_formats_first(tmp_path: Path) -> None:
+def test_lowering_the_disk_limit_first_evicts_blocks_of_models_that_are_not_in_use(tmp_path: Path) -> None:
     for revision in "ab":
         with open_format([tmp_path], revision) as files:
             write_blocks(files, range(4))
@@ -119,7 +119,7 @@ def test_weight_updates_leave_a_bounded_number_of_kv_formats_on_disk(tmp_path: P
     assert len(list(tmp_path.glob("format-*"))) == 15
 
 
-def test_a_corrupt_inactive_format_is_removed_and_a_newer_one_is_refused(tmp_path: Path) -> None:
+def test_corrupt_disk_cache_of_an_unused_model_is_removed_and_a_newer_file_version_is_refused(tmp_path: Path) -> None:
     for revision in "ab":
         with open_format([tmp_path], revision) as files:
             write_blocks(files, [0])

@@ -291,7 +291,7 @@ def test_block_that_is_evicted_and_stored_again_during_its_disk_write_stays_queu
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_slot_queues_return_the_same_lowest_ranked_slot_as_a_full_scan(seed: int) -> None:
+def test_eviction_queues_pick_the_same_lowest_priority_disk_slot_as_a_full_scan(seed: int) -> None:
     random = Random(seed)
     queues = SlotQueues(40, 2)
     queue_of = dict[int, int]()

@@ -28,7 +28,7 @@ def count_hits(index, trace):
     return sum(serve(index, request.keys) for request in sorted(trace, key=lambda request: request.seconds))
 
 
-def test_disk_keeps_the_sessions_that_will_return_and_adapts_when_the_pattern_reverses():
+def test_disk_eviction_learns_which_conversations_are_reused_and_adapts_when_the_workload_changes():
     index = make_index()
     before = generate_sessions(1, 0, 300, lasting=4, once=16)
     after = generate_sessions(3, 0, 300, lasting=8, once=7)

@@ -73,7 +73,7 @@ def test_adaptive_eviction_beats_lru_within_its_first_few_hundred_requests():
     assert hits[Eviction.ADAPTIVE] > 1.02 * hits[Eviction.LRU]
 
 
-def test_reuse_estimate_of_a_new_block_class_borrows_from_classes_that_share_a_feature():
+def test_reuse_of_a_new_kind_of_block_is_predicted_from_similar_kinds():
     """Only the last feature decides whether a block returns. Classes 2 and 3 differ from 0 and 1 in the other one."""
     model = ReuseModel((1, 2, 2))
     for now in range(50):

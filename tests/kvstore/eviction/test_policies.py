@@ -44,7 +44,7 @@ def test_equally_used_prompts_are_evicted_oldest_first_starting_from_their_last_
 
 @each_policy
 @pytest.mark.parametrize("num_held", [1, 3, 5])
-def test_held_blocks_are_evictable_only_after_their_release(create, num_held):
+def test_blocks_in_use_are_evictable_only_after_their_release(create, num_held):
     policy = create()
     blocks = release(policy, "abcde")
     held = blocks[:num_held]

@@ -35,7 +35,7 @@ def test_change_log_has_every_change_newer_than_the_last_one_it_dropped(capacity
     assert bool(log.horizon) == (log.start > 1)
 
 
-def test_value_deleted_by_a_remove_all_stays_deleted_even_if_a_later_remove_all_exempts_it():
+def test_entry_removed_by_a_bulk_delete_stays_deleted_even_if_a_later_bulk_delete_exempts_it():
     issued = [
         Floor(MARKED, 10, KEPT.pack(HEADS[0], 0)),
         Floor(MARKED, 20, KEPT.pack(HEADS[0], 0) + KEPT.pack(HEADS[1], 0) + KEPT.pack(HEADS[2], 0)),

@@ -46,7 +46,7 @@ def test_idle_blocks_are_evicted_oldest_prompt_first_and_from_its_end() -> None:
 
 
 @pytest.mark.parametrize("kind", ["used again", "pinned", "held", "of a tenant with a quota"])
-def test_held_reused_pinned_and_quota_protected_blocks_are_not_evicted_as_idle(kind: str) -> None:
+def test_idle_eviction_skips_blocks_that_are_in_use_reused_pinned_or_within_a_quota(kind: str) -> None:
     pool = BlockPool(12, quotas={TENANT: 9})
     store(pool, "abcd", namespace=TENANT if "quota" in kind else NO_NAMESPACE, owner=OwnerId("h") if kind == "held" else OWNER)
     if kind == "used again":

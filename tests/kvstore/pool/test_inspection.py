@@ -44,7 +44,7 @@ def test_each_block_map_cell_reports_the_occupancy_state_tenant_and_age_of_its_b
 
 
 @given(st.integers(0, 10**7), st.integers(0, 10**4), st.integers(0, 10**7), st.integers(0, 10**4))
-def test_block_map_samples_a_bounded_number_of_blocks_and_fills_every_cell(size, start, end, max_cells):
+def test_dashboard_map_of_a_full_tier_shows_it_as_full_from_a_bounded_sample_of_blocks(size, start, end, max_cells):
     def describe(sample):
         assert len(sample) <= 8193
         return Columns([1] * len(sample), [None] * len(sample))
@@ -84,7 +84,7 @@ async def test_prompt_listing_completes_while_blocks_are_stored_and_evicted(monk
     assert {each.blocks for each in listing.result().prompts} >= {3}
 
 
-def test_mapping_between_the_block_keys_of_ranks_drops_evicted_blocks(monkeypatch):
+def test_evicted_blocks_are_dropped_from_the_table_that_links_block_keys_across_ranks(monkeypatch):
     monkeypatch.setattr(key_links, "_MIN_LINKS", 8)
     group = key_links.RankGroup()
     ranks = [key_links.KeyLinks() for _ in range(3)]

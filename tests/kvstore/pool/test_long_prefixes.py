@@ -87,7 +87,7 @@ def test_lease_that_repeats_a_block_key_of_a_long_cached_prefix_is_refused(repea
         pool.lease("reader", keys[: 128 + num_missing] + keys[repeated], 1.0, 0.0)
 
 
-def test_prefix_lookup_is_correct_for_conversations_that_diverge_within_a_cached_segment():
+def test_lookup_finds_the_whole_prefix_of_a_conversation_that_shares_its_start_with_another():
     pool = BlockPool(2000)
     chains = [make_keys([0] * 100 + [number] * 540) for number in (1, 2)]
     for keys in chains * 2:
@@ -97,7 +97,7 @@ def test_prefix_lookup_is_correct_for_conversations_that_diverge_within_a_cached
     assert searched.call_count == 1
 
 
-def test_lease_cannot_be_extended_to_a_different_prefix():
+def test_read_lease_on_one_cached_prefix_cannot_be_extended_to_a_different_prefix():
     pool = BlockPool(10)
     one = make_keys([0, 1])
     other = make_keys([0, 2])

@@ -51,7 +51,7 @@ def test_oldest_miss_reasons_are_forgotten_first() -> None:
     st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from([None, *MissReason]))),
     st.lists(st.booleans(), min_size=len(KEYS), max_size=len(KEYS)),
 )
-def test_missed_ranges_cover_the_prompt_once_and_match_the_latest_reasons(
+def test_cache_miss_report_lists_each_block_once_with_its_latest_miss_reason(
     said: list[tuple[BlockKey, MissReason | None]], stored: list[bool]
 ) -> None:
     misses = Misses()

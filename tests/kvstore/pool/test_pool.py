@@ -100,7 +100,7 @@ def test_only_the_first_of_two_blocks_with_the_same_key_is_cached() -> None:
     assert pool.counts().cached == 0, "the second block has no key to be kept under"
 
 
-def test_child_is_evicted_before_its_parent_even_if_it_was_computed_from_a_duplicate_parent() -> None:
+def test_block_is_evicted_before_its_prefix_even_if_two_requests_computed_that_prefix_concurrently() -> None:
     pool = BlockPool(4)
     a = pool.acquire(A, [], 1, None, 0).blocks
     b = pool.acquire(B, [], 2, None, 0).blocks
@@ -112,7 +112,7 @@ def test_child_is_evicted_before_its_parent_even_if_it_was_computed_from_a_dupli
     assert pool.acquire(A, chain("pq", 2), 1, None, 0).cached_blocks == 1
 
 
-def test_change_journal_lists_parents_first_when_a_requests_duplicate_blocks_replace_evicted_ones() -> None:
+def test_cache_events_list_parents_first_when_evicted_blocks_are_cached_again_from_a_duplicate() -> None:
     """Whoever follows the pool knows nothing of a block whose parent it has not heard of."""
     pool = BlockPool(6)
     keys = chain("pqr", 3)
@@ -259,7 +259,7 @@ def test_quarantined_blocks_neither_expire_nor_become_free_until_the_quarantine_
         pool.release_quarantine(A)
 
 
-def test_block_reservations_expire_in_deadline_order_unless_a_worker_has_adopted_them() -> None:
+def test_block_reservations_expire_in_deadline_order_unless_a_worker_has_taken_ownership() -> None:
     pool = BlockPool(3)
     pool.acquire(A, [], 1, 2.0, 0)
     pool.acquire(B, [], 1, 1.0, 0)
@@ -366,7 +366,7 @@ def test_hard_pins_hold_until_removed_and_may_take_at_most_half_of_the_pool() ->
     pool.check_invariants()
 
 
-def test_hard_pinned_blocks_are_reported_as_free_but_excluded_from_allocatable_capacity() -> None:
+def test_unused_blocks_pinned_against_eviction_count_as_free_but_not_as_allocatable() -> None:
     pool = BlockPool(6)
     pool.seal(A, pool.acquire(A, [], 3, None, 0).blocks, chain("abc", 3))
     pool.release(A)
@@ -761,7 +761,7 @@ def test_pool_does_not_hang_on_blocks_that_name_each_other_as_parent() -> None:
 
 
 @pytest.mark.parametrize("step", ["release", "expire", "quarantine", "extend", "seal", "slots", "holdings", "acquire", "quotas"])
-def test_engine_allocated_blocks_appear_as_held_to_every_pool_operation(step: str) -> None:
+def test_every_pool_operation_treats_blocks_allocated_by_the_engine_as_in_use(step: str) -> None:
     pool = BlockPool(4)
     owner = OwnerId("claim")
     blocks = (BlockId(2), BlockId(0))

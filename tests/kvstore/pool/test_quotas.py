@@ -103,7 +103,7 @@ def test_restored_blocks_belong_to_the_namespace_that_requests_them() -> None:
     assert (pool.quotas.blocks(A), pool.quotas.blocks(Namespace(""))) == (2, 0)
 
 
-def test_eviction_for_a_quota_also_removes_unowned_descendants() -> None:
+def test_quota_eviction_also_removes_later_blocks_of_the_prefix_that_count_against_no_quota() -> None:
     pool = BlockPool(12, quotas={A: 2})
     prefill(pool, A, "pqrstu", asks=NO_NAMESPACE)  # as handed over by another node
     prefill(pool, A, "pq")
@@ -118,7 +118,7 @@ def test_eviction_for_a_quota_also_removes_unowned_descendants() -> None:
         st.tuples(st.sampled_from([A, B]), st.text("xy", min_size=1, max_size=4), st.booleans(), st.booleans()), max_size=20
     ),
 )
-def test_any_sequence_of_calls_keeps_a_tenant_within_its_quota_and_its_own_blocks(
+def test_tenant_is_limited_to_its_quota_and_never_evicts_another_tenants_blocks(
     most: int, asked: list[tuple[Namespace, str, bool, bool]]
 ) -> None:
     """The pool has room for the quota, all of B's prompts, and what one request of A may have beyond its quota."""

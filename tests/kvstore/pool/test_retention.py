@@ -68,7 +68,7 @@ def test_full_pool_evicts_the_earliest_retention_deadline_first_and_soft_pins_la
     assert count(pool, "er", "late", "pin") == [0, 0, 3]
 
 
-def test_tenants_without_a_quota_retain_at_most_half_of_the_pool_and_the_largest_is_evicted_first():
+def test_without_quotas_eviction_protection_is_capped_at_half_the_pool_at_the_largest_tenants_expense():
     pool = BlockPool(16)
     use(pool, "ab", 0, 10, "modest")
     use(pool, "g" * 12, 0, 1000, "greedy")
@@ -113,7 +113,7 @@ def test_cached_block_always_has_a_cached_parent_after_any_retention_pinning_and
         )
 
 
-def test_disk_retains_the_prefixes_with_the_latest_deadlines_within_its_limit():
+def test_prefixes_whose_retention_expires_last_are_kept_when_the_disk_retention_quota_is_exceeded():
     prefixes = RetainedPrefixes()
     for text, tenant, deadline in (("ab", "", 10), ("abcd", "", 20), ("xyz", "", 15), ("qrstu", "acme", 12), ("k", "", 5)):
         prefixes.add(chain(text), tenant, deadline)

@@ -228,7 +228,7 @@ async def test_admin_api_enforces_roles_and_returns_the_right_status_codes(tmp_p
             assert await admin.fail(method, **fields) == code
 
 
-async def test_requests_and_lost_instances_are_reported(tmp_path, nodes):
+async def test_admin_api_explains_a_finished_request_and_reports_a_dead_instance(tmp_path, nodes):
     async with admin_api(tmp_path, nodes) as admin:
         assert await admin.fail("DrainInstance", auth="", instance="d") == "UNAUTHENTICATED"
         response = (await admin.router.complete(max_tokens=3, cache_salt="acme")).json()
@@ -265,7 +265,7 @@ async def test_prefixes_on_a_sidecar_of_an_earlier_release_can_be_listed_pinned_
             assert (await admin("EvictPrefix", prefix={"key": prefix.key[:8]})).operation.num_blocks == 3
 
 
-async def test_search_includes_the_object_tier(tmp_path):
+async def test_locating_a_prefix_also_reports_its_blocks_in_the_object_store(tmp_path):
     (tmp_path / "bucket").mkdir()
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", object_url=f"file://{tmp_path}/bucket")

@@ -100,7 +100,7 @@ async def test_warning_about_vllms_rust_frontend_clears_after_a_successful_hando
         assert all("Rust" in each["features_off"][0]["reason"] for each in ready["instances"])
 
 
-async def test_engine_without_an_audit_key_causes_a_warning_if_the_router_samples_audits(monkeypatch):
+async def test_router_with_kv_audits_enabled_warns_if_an_engine_lacks_the_key_for_them(monkeypatch):
     monkeypatch.setenv("KVFERRY_AUDIT_KEY", "a key that the engine lacks")
     async with vllm_cluster(prefill=[{}], decode=[{"off": [NO_KEY]}], audit_rate=0.01) as router:
         await router.until(lambda body: body["warnings"])

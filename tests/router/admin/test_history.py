@@ -91,7 +91,7 @@ def test_cache_savings_survive_engine_restarts_and_are_converted_to_seconds_once
         ("d", [("decode", 0, 7)], [("prefill", 0, 4), ("decode", 4, 7)]),
     ],
 )
-def test_request_stages_are_shown_from_when_their_work_really_starts(prefill, spans, expected):
+def test_request_history_shows_decode_as_starting_at_the_end_of_prefill_or_the_first_token(prefill, spans, expected):
     log = RequestLog()
     pair = Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
     log.add(

@@ -27,7 +27,7 @@ def _short_waits(monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
 
 
-async def test_directory_only_router_shows_instances_and_handoffs_without_warnings(tmp_path):
+async def test_router_that_only_hosts_the_directory_lists_instances_and_handoffs_without_warnings(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         cluster = Cluster(tmp_path, None, fleet.stack)
         registry = fleet.cluster.router.cluster.registry
@@ -66,7 +66,7 @@ async def test_prefix_search_tokenizes_text_locally_if_the_engine_has_no_url(tmp
         assert pinned["blocks"] == 3
 
 
-async def test_cache_savings_are_read_from_the_stores_if_the_engine_has_no_url(tmp_path):
+async def test_tokens_saved_by_caching_are_counted_from_the_kv_stores_if_the_engine_url_is_unknown(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", tp_size=2, is_announced=False, engine_url="none")
         await fleet.store("p", TEXT[: 2 * LAYOUT.block_tokens])
@@ -79,7 +79,7 @@ async def test_cache_savings_are_read_from_the_stores_if_the_engine_has_no_url(t
         assert "engine_url" in savings["notes"][0]
 
 
-async def test_using_the_routers_http_port_as_the_directory_gives_an_error_that_names_directory_listen(tmp_path):
+async def test_registering_a_node_at_the_routers_http_port_fails_with_a_hint_about_the_directory_listen_flag(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", is_announced=False, engine_url="none")
         directory = GrpcDirectory(fleet.cluster.url.removeprefix("http://"), 30)
@@ -88,7 +88,7 @@ async def test_using_the_routers_http_port_as_the_directory_gives_an_error_that_
             await directory.announce(fleet.cluster.router.cluster.registry.nodes()[0], 1)
 
 
-async def test_error_for_a_store_that_exceeds_memory_names_store_bytes(tmp_path, caplog):
+async def test_store_larger_than_memory_fails_with_a_hint_to_reduce_the_store_bytes_option(tmp_path, caplog):
     async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
         assert "cannot hold the store" in caplog.text
         with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):

@@ -8,7 +8,7 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
 
 
-def test_sidecars_without_an_engine_are_named_before_any_pair_exists():
+def test_router_that_is_not_ready_reports_which_sidecars_still_lack_an_engine():
     registry = Registry()
     assert readiness(registry, None)["why"] == "no compatible prefill/decode pair is registered"
     attached = build_announcement("decode-0", Role.DECODE, "http://host", "host:1")

@@ -18,7 +18,7 @@ def cache_blocks(text, num_blocks):
     return log
 
 
-async def test_prefix_search_finds_every_instance_under_each_served_model_name():
+async def test_cached_prefix_is_located_on_all_instances_under_any_alias_of_the_model():
     prefill = {"models": ("m", "n"), "cache_log": cache_blocks(PROMPT, 4), "num_blocks": 99}
     decode = {"models": ("n", "m"), "cache_log": cache_blocks(PROMPT, 2), "num_blocks": 99}
     async with vllm_cluster([prefill], [decode], admin_key=ADMIN_KEY) as router:
@@ -34,7 +34,7 @@ async def test_prefix_search_finds_every_instance_under_each_served_model_name()
         await eventually(lambda: finds("m", [2]), "a restarted engine's old blocks are forgotten")
 
 
-async def test_prefill_time_of_misses_is_estimated_even_if_instances_list_different_model_aliases(monkeypatch):
+async def test_prefill_time_lost_to_cache_misses_is_reported_when_instances_list_different_model_aliases(monkeypatch):
     timing = (
         b'\nvllm:kvferry_prompt_tokens_total{source="computed"} 100'
         b"\nvllm:kvferry_timed_prefill_tokens_total{} 100\nvllm:kvferry_timed_prefill_seconds_total{} 50"

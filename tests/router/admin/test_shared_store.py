@@ -39,7 +39,7 @@ async def run_blocks(capsys, *arguments):
     return json.loads(capsys.readouterr().out)
 
 
-async def test_a_shared_pool_counts_once_and_migrates_across_tp_sizes(tmp_path, capsys):
+async def test_pool_shared_by_tp_ranks_is_counted_once_and_its_prefixes_migrate_across_tp_sizes(tmp_path, capsys):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p", tp_size=2), fleet.add("d"), fleet.add("d4", tp_size=4, is_announced=False))
         instances = (await fleet.admin("ListInstances"))["instances"]
@@ -161,7 +161,7 @@ async def test_second_host_of_a_multi_host_engine_is_not_listed_as_a_separate_in
         assert [each["name"] for each in (await fleet.admin("ListInstances", instance="worker"))["instances"]] == ["worker"]
 
 
-async def test_an_unusable_store_is_a_warning(tmp_path):
+async def test_router_warns_but_stays_ready_if_an_instance_cannot_use_its_kv_store(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         why = "its cache has <b>cross-attention</b> layers"
         await asyncio.gather(fleet.add("p"), fleet.add("d", obstacle=why), fleet.add("d2", obstacle=why, has_store=False))
@@ -176,7 +176,7 @@ async def test_an_unusable_store_is_a_warning(tmp_path):
         assert why in (await fleet.admin("MigratePrefix", prefix=QUERY, destination="d"))["message"]
 
 
-async def test_a_prefix_is_evicted_from_one_tier_at_a_time(tmp_path):
+async def test_evicting_a_prefix_from_one_tier_leaves_it_in_the_other_tiers(tmp_path):
     text = ("the quick brown fox " * 99)[: 8 * LAYOUT.block_tokens]
     query = {"token_ids": list(text.encode())}
 

@@ -11,7 +11,7 @@ from tests.fakes.vllm import REQUEST, vllm_cluster
 
 
 @pytest.mark.parametrize("flooder", ["acme", ""])
-async def test_varying_the_salt_does_not_enlarge_a_keys_share_of_the_queue(tmp_path, flooder):
+async def test_varying_cache_salt_does_not_give_an_api_key_a_larger_share_of_the_queue(tmp_path, flooder):
     keys = tmp_path / "keys.toml"
     hold = asyncio.Event()
     entries = (("flood", flooder), ("other", "other"))

@@ -107,7 +107,7 @@ def test_predicted_queue_wait_scales_with_the_moving_average_of_request_duration
 
 
 @pytest.mark.parametrize(("size", "num_upcoming"), [(1, 4), (2, 8), (17, 64)])
-def test_queue_lookahead_lists_four_requests_per_prefill_instance_up_to_a_limit(size, num_upcoming):
+def test_list_of_requests_next_in_line_has_four_per_prefill_instance_up_to_a_limit(size, num_upcoming):
     pools = Pools(size)
     pools.occupy_prefills(5)
     entries = [pools.submit() for _ in range(num_upcoming + 1)]
@@ -149,7 +149,7 @@ def test_tpot_objective_queues_requests_only_if_the_decode_instance_is_busy_and_
 @pytest.mark.parametrize(
     ("limits", "cause"), [({}, Cause.TIMEOUT), ({"ttft_objective": 60}, Cause.TTFT), ({"tpot_objective": TPOT / 2}, Cause.TPOT)]
 )
-def test_expired_request_names_the_limit_that_delayed_it(limits, cause):
+def test_request_that_times_out_in_the_admission_queue_reports_the_limit_that_delayed_it(limits, cause):
     pools = Pools(**limits)
     pools.occupy_prefills(5)
     pools.decodes[0].load = 1

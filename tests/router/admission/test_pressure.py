@@ -21,7 +21,7 @@ def occupy_decodes(pools, num_requests, num_tokens=0):
 
 @pytest.mark.parametrize(("max_backlog", "expected"), [(4, 0.25), (0, 0.5)])
 @pytest.mark.parametrize("size", [1, 2])
-def test_prefill_pressure_is_the_used_share_of_the_backlog_limit_or_its_default(size, max_backlog, expected):
+def test_prefill_pressure_is_the_backlog_divided_by_the_configured_or_default_limit(size, max_backlog, expected):
     pools = Pools(size, max_backlog=max_backlog)
     pools.occupy_prefills(1)
     assert measure(pools) == Pressure(expected, 0, 0, 0)
@@ -53,7 +53,7 @@ def test_queued_requests_of_all_routers_raise_the_pressure_of_the_pool_that_they
     assert measure(pools, others, "other") == Pressure(0, 0, 0, 0)
 
 
-def test_pools_without_ready_instances_have_full_pressure():
+def test_autoscaling_metric_reports_full_load_when_no_instance_is_ready():
     pools = Pools()
     for record in pools.prefills + pools.decodes:
         record.is_ready = False
@@ -93,7 +93,7 @@ def test_peer_router_requests_count_once_in_decode_pressure_and_not_against_the_
     assert measure(pools, Work({record.instance.name: Load(10, 0, 10)})).decode == expected
 
 
-def test_prefill_pressure_uses_the_times_that_peer_routers_report_instead_of_estimating_them():
+def test_prefill_load_uses_the_prefill_times_reported_by_other_routers_instead_of_estimates():
     pools = Pools(1, max_backlog=1)
     [record] = pools.prefills
     record.backlog.num_foreign = 4
@@ -132,7 +132,7 @@ def test_prefill_of_a_peer_router_is_not_counted_twice_in_prefill_pressure():
     assert measure(pools, Work({record.instance.name: Load(1, 3)})).prefill == 3
 
 
-def test_local_prefills_of_a_decode_instance_count_as_prefill_pressure():
+def test_prefills_running_on_a_decode_instance_count_toward_the_prefill_load():
     pools = Pools(1, max_backlog=1)
     pools.decodes[0].backlog.set_foreign_prefills(3, NOW)
     assert measure(pools).prefill == 3

@@ -110,7 +110,7 @@ def test_list_next_predicts_the_order_in_which_queued_requests_are_served(seed):
         assert queue.list_next(num_entries) == [serve(queue) for _ in range(num_entries)]
 
 
-def test_tenant_that_returns_after_a_large_prompt_waits_until_others_have_had_as_much():
+def test_tenant_that_sent_a_large_prompt_waits_until_other_tenants_have_had_an_equal_share():
     queue = TenantQueue({})
     add(queue, "large", 950)
     for _ in range(20):

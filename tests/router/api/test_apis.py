@@ -124,7 +124,7 @@ def build_usage(path, num_written, num_outputs):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", ["/v1/messages", "/v1/responses", "/v1/chat/completions", "/inference/v1/generate"])
-async def test_usage_describes_the_prompt_as_prefill_saw_it_and_is_counted(path, stream):
+async def test_response_and_metrics_take_prompt_token_usage_from_the_prefill_instance(path, stream):
     async with serve_pair() as (http, prefill, decode):
         prefill.body["usage"] = build_usage(path, 192, 1)
         final = {"usage": build_usage(path, 0, 9)}

@@ -21,7 +21,7 @@ EXPECTED = {
 }
 
 
-def test_every_reason_has_an_http_error_format() -> None:
+def test_every_error_reason_maps_to_an_http_error_status() -> None:
     assert set(HTTP) == set(Reason)
     assert {reason: HTTP[reason].status for reason in EXPECTED} == EXPECTED
     assert all(400 <= shape.status < 600 for shape in HTTP.values())

@@ -128,7 +128,9 @@ async def test_media_uuids_and_request_ids_from_a_tenants_client_do_not_reach_th
 
 
 @pytest.mark.parametrize(("has_keys", "has_engine_key"), [(True, True), (True, False), (False, True)])
-async def test_engine_key_is_added_only_for_authenticated_clients(keys_file, tmp_path, has_keys, has_engine_key):
+async def test_router_adds_the_engines_api_key_only_to_requests_of_authenticated_clients(
+    keys_file, tmp_path, has_keys, has_engine_key
+):
     (tmp_path / "engine").write_text("secret-engine\r\n")
     options = {"api_keys_file": keys_file} if has_keys else {}
     options |= {"engine_api_key_file": tmp_path / "engine"} if has_engine_key else {}

@@ -135,7 +135,7 @@ async def test_each_event_arrives_before_the_next_is_sent(line_end):
 @pytest.mark.parametrize("api", SDK_CALLS)
 @pytest.mark.parametrize("ending", [b"", b'data: {"id":"a', b"id: 1\n" + encode(DONE)], ids=["nothing", "half an event", "done"])
 @pytest.mark.filterwarnings("ignore:deprecated")  # The completions API is.
-async def test_sdk_raises_if_a_proxy_ends_a_cut_stream_cleanly(kind, api, ending):
+async def test_client_sdk_raises_on_a_truncated_stream_even_if_a_proxy_closes_it_cleanly(kind, api, ending):
     async with serve_streams(kind) as (cluster, engine), open_sdks(cluster.url) as sdks:
         engine.scripts = [cut_after(3, ending)]
         with pytest.raises((openai.APIError, anthropic.APIStatusError)) as caught:

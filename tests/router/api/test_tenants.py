@@ -46,14 +46,14 @@ async def test_every_combination_of_tenant_and_cache_salt_has_its_own_stable_nam
     assert await namespace_at_engines(None, "a", kv_namespace="a") == seen[3]
 
 
-async def test_tenant_or_salt_alone_cannot_impersonate_the_namespace_of_a_tenant_and_salt_pair(namespace_at_engines):
+async def test_crafted_tenant_name_or_cache_salt_cannot_reach_another_tenants_salted_cache(namespace_at_engines):
     combined = await namespace_at_engines("acme", "alice")
     assert combined == "acme~fdcd55b516a3e4e7be9fa0d9610a4d0f975b4fde", "block keys on disk depend on this value"
     assert await namespace_at_engines(None, combined) != combined
     assert await namespace_at_engines(combined, None) != combined
 
 
-async def test_every_cache_salt_is_charged_to_its_tenant(namespace_at_engines):
+async def test_each_cache_salt_gets_its_own_namespace_that_still_identifies_the_tenant(namespace_at_engines):
     names = ["acme", "team/a", "team%2Fa", "a@b.c", "two words", "a\nb", "租户", "x" * 87, "a~" + "0" * 40]
     tenants = list(itertools.product(names, (None, "alice", "bob")))
     seen = [await namespace_at_engines(None, salt, kv_namespace=name) for name, salt in tenants]

@@ -53,7 +53,7 @@ def test_time_added_by_a_handoff_excludes_the_prefill(is_sglang, waits, seconds)
 
 
 @pytest.mark.parametrize(("error", "outcome"), [(DeadlineExceededError("busy"), "untested"), (ProtocolError("no key"), "wrong")])
-async def test_wrong_kv_verdict_needs_confirmation_by_a_second_instance_unless_that_cannot_be_audited(error, outcome):
+async def test_kv_mismatch_is_inconclusive_if_the_cross_check_times_out_but_stands_if_it_is_refused(error, outcome):
     decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))
     audit = await check(Served(FakeTarget("prefill", error), sketch(OTHER_KV)), decode)
     assert (audit.verdict.outcome, bool(audit.finding)) == (outcome, outcome == "wrong")
@@ -102,7 +102,7 @@ async def test_audit_tolerates_noise_between_instances_with_different_block_size
     assert ("prefill could not confirm it: its pages have another size" in str(audit.finding)) == (outcome == "wrong")
 
 
-async def test_peer_recomputation_with_no_comparable_pages_is_reported_as_skipped():
+async def test_audit_reports_its_check_against_a_second_instance_as_skipped_if_no_kv_pages_are_comparable():
     prefill = Served(FakeTarget("prefill", sketch(KV), is_sglang=True), sketch(KV))
     decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(KV, 32))
     peer = FakeTarget("peer", double_blocks(sketch(KV)), is_sglang=True)
@@ -111,7 +111,7 @@ async def test_peer_recomputation_with_no_comparable_pages_is_reported_as_skippe
     assert "a second instance's recomputation (the sketches have no page in common)" in audit.verdict.skipped
 
 
-async def test_audit_ignores_the_draft_model_layer_of_an_engine_on_an_earlier_release():
+async def test_kv_audit_ignores_the_speculative_draft_layer_that_older_releases_report():
     served = KV.copy()
     served[-1] = OTHER_KV[0]
     audit = await check(Served(FakeTarget("decode", sketch(KV, method="eagle")), sketch(served, 32, method="eagle")))

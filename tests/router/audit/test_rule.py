@@ -36,7 +36,7 @@ def test_healthy_kv_passes_the_audit_at_any_size(shape, count, rounding):
         assert (verdict.outcome, verdict.num_recomputed) == (Outcome.RIGHT, np.prod(shape))
 
 
-def test_noise_is_measured_across_instances_if_each_is_deterministic_by_itself():
+def test_audit_tolerates_numerical_noise_between_instances_that_are_each_deterministic():
     kv = draw_kv(0, (24, 16, 1))
     served, reference, witness = (compute(kv, seed, 0.4) for seed in range(3))
     references = [split(reference)] * 2
@@ -80,7 +80,7 @@ def test_audit_tolerates_one_token_whose_kv_diverges_because_rounding_made_it_an
     ("details", "outcome"),
     [({"has_experts": "True"}, Outcome.RIGHT), ({}, Outcome.RIGHT), ({"has_experts": "False"}, Outcome.WRONG)],
 )
-def test_token_that_takes_another_expert_in_the_first_layer_is_no_fault(details, outcome):
+def test_audit_tolerates_a_kv_difference_that_moe_expert_routing_can_explain(details, outcome):
     """Between TP1 and TP4, such a token moved a block of Granite 1B-A400M in bfloat16 by 7% from layer 1 on."""
     served = KV.copy()
     served[1:, :1] = shift(KV, 0.07, 9)[1:, :1]
@@ -144,7 +144,7 @@ def test_audit_counts_only_pages_present_in_both_the_served_and_the_recomputed_k
     assert judge(split(KV), [split(KV, tensor="keys")]).outcome is Outcome.UNTESTED
 
 
-def test_dtypes_determine_the_minimum_noise_tolerance():
+def test_kv_audit_tolerance_for_rounding_errors_depends_on_the_model_and_cache_dtypes():
     dense = {"has_experts": "False"}
     assert choose_rounding(dense | {"dtype": "torch.bfloat16", "cache_dtype": "auto"}) == ROUNDING_16_BITS
     assert choose_rounding(dense | {"dtype": "bfloat16", "kv_cache_dtype": "fp8_e4m3"}) == ROUNDING_FP8_KV

@@ -52,7 +52,7 @@ def test_verdict_points_to_the_first_wrong_block_of_cached_kv_or_else_to_the_fir
 @pytest.mark.parametrize(
     ("num_reused", "witnesses", "outcome"), [(1, [], Outcome.RIGHT), (0, [], Outcome.WRONG), (1, [EXACT], Outcome.WRONG)]
 )
-def test_noise_tolerance_is_raised_only_for_cached_kv_that_no_second_instance_recomputed(num_reused, witnesses, outcome):
+def test_audit_allows_more_numeric_error_in_cached_kv_unless_a_second_instance_also_recomputed_it(num_reused, witnesses, outcome):
     served = KV.copy()
     served[1:] = shift(KV[1:], 0.14, 1)
     comparison = compare(split(served), [EXACT], witnesses, num_reused)
@@ -61,7 +61,7 @@ def test_noise_tolerance_is_raised_only_for_cached_kv_that_no_second_instance_re
     assert comparison.verdict.outcome is outcome
 
 
-def test_verdict_reports_the_max_error_and_smallest_detectable_fault_of_the_noisiest_tensor():
+def test_kv_audit_reports_the_error_and_detection_limits_of_its_noisiest_tensor():
     served, *references = (split(compute(KV, seed, 2)) for seed in range(3))
     alone = compare(served, references).verdict
     both = compare(served + OTHER_TENSOR, [each + OTHER_TENSOR for each in references]).verdict
@@ -89,21 +89,21 @@ def test_cross_checking_instance_is_judged_wrong_if_one_of_its_kv_tensors_differ
         pytest.param(np.s_[5, :, 0], True, id="one head of every block"),
     ],
 )
-def test_cross_checking_instance_is_not_judged_wrong_for_a_few_outlier_kv_pages(pages, is_wrong):
+def test_audit_tolerates_a_few_outlier_kv_pages_from_the_instance_that_gives_a_second_opinion(pages, is_wrong):
     witness = KV.copy()
     witness[..., 0][pages] += 0.35
     assert compare(EXACT, witnesses=[split(witness)]).is_witness_wrong == is_wrong
 
 
-def test_served_kv_passes_if_its_magnitude_matches_one_of_the_recomputations():
+def test_audit_accepts_kv_whose_magnitude_matches_only_one_of_two_recomputations():
     assert compare(EXACT, [split(KV * 1.08), EXACT]).verdict.outcome is Outcome.RIGHT
 
 
-def test_cross_checking_instance_is_judged_wrong_if_one_of_its_kv_recomputations_differs_in_magnitude():
+def test_audit_distrusts_a_second_opinion_instance_whose_recomputed_kv_has_the_wrong_scale():
     assert compare(EXACT, witnesses=[EXACT, split(KV * 1.08)]).is_witness_wrong
 
 
-def test_cross_checking_instance_is_not_judged_wrong_for_its_own_run_to_run_noise():
+def test_audit_does_not_blame_a_recomputing_instance_whose_kv_merely_varies_between_runs():
     witnesses = [KV.copy(), KV.copy()]
     for seed, witness in enumerate(witnesses):
         witness[4:] = shift(KV[4:], 0.9, seed)

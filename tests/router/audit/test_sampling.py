@@ -153,7 +153,7 @@ async def test_audits_are_skipped_while_requests_queue_but_pending_kv_samples_ar
 
 
 @pytest.mark.parametrize("outcome", Outcome)
-async def test_only_wrong_kv_is_reported_as_a_finding_and_only_inconclusive_audits_log_their_reason(rig, outcome, caplog):
+async def test_audit_reports_a_request_only_if_its_kv_is_wrong_and_logs_a_reason_only_if_inconclusive(rig, outcome, caplog):
     caplog.set_level(logging.INFO)
     rig.verdict = Verdict(outcome, reason="the reason")
     request = rig.start()

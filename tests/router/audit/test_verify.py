@@ -116,7 +116,7 @@ async def check_nothing_is_blamed(fleet):
         assert all(each.is_ready for each in router.router.cluster.registry.records.values())
 
 
-async def test_moves_and_failovers_that_verify_triggers_do_not_disturb_other_streams(tmp_path):
+async def test_migrations_and_failovers_forced_by_the_verify_command_do_not_disturb_other_streams(tmp_path):
     async with start({}, {}) as fleet:
         body = {"model": "m", "prompt": [1, 2], "max_tokens": 3, "stream": True, "user": "bystander"}
         others = asyncio.gather(*(each.http.post("/v1/completions", json=body, timeout=120) for each in fleet.routers * 2))
@@ -134,7 +134,7 @@ async def test_moves_and_failovers_that_verify_triggers_do_not_disturb_other_str
     assert feature["detail"] == "gpudirect (unexpected), because the KV cache cannot be exported"
 
 
-async def test_verify_reports_wrong_kv_and_refused_moves_without_suspending_an_instance(tmp_path, capsys):
+async def test_verify_command_reports_wrong_kv_and_refused_migrations_without_suspending_an_instance(tmp_path, capsys):
     async with start({"wrong": "hand-off"}, {"refuses": True}) as fleet:
         status, rows = await verify(fleet, tmp_path)
         assert [each.num_resumed for each in fleet.decode] == [2, 2]
@@ -146,7 +146,9 @@ async def test_verify_reports_wrong_kv_and_refused_moves_without_suspending_an_i
 
 
 @pytest.mark.parametrize(("max_failovers", "failover"), [(0, "skipped"), (1, "right")])
-async def test_verify_skips_the_kv_routes_that_the_fleet_does_not_have(tmp_path, max_failovers, failover):
+async def test_verify_skips_the_migration_and_failover_checks_if_the_fleet_lacks_those_features(
+    tmp_path, max_failovers, failover
+):
     async with start({}, max_failovers=max_failovers) as fleet:
         status, rows = await verify(fleet, tmp_path)
     assert (status, list_outcomes(rows, "move"), list_outcomes(rows, "failover")) == (0, ["skipped"], [failover])

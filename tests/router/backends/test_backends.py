@@ -62,7 +62,7 @@ async def test_response_names_its_instances_and_metrics_count_the_request_and_it
     assert 'kvferry_nodes{role="decode",state="ready"} 1.0' in metrics
 
 
-async def test_readiness_and_admin_show_instances_and_daemons(backend, model_dir, hub):
+async def test_ready_endpoint_lists_instances_and_admin_endpoint_also_lists_sidecars(backend, model_dir, hub):
     store = FakeNode("store", Role.STORE, model_dir, hub)
     async with backend.start() as cluster, contextlib.AsyncExitStack() as stack:
         await store.start(cluster.directory)

@@ -78,7 +78,9 @@ def list_node_lines(text: str) -> list[str]:
     )
 
 
-async def test_a_scrape_and_a_listing_call_each_sidecar_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scraping_metrics_or_listing_instances_calls_each_sidecar_once(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     calls = Counter[str]()
     call = rpc.call
 
@@ -118,7 +120,7 @@ async def test_a_scrape_has_the_lines_that_prometheus_client_would_write(world: 
     assert 'kvferry_fleet_predicted_hit_ratio{size_factor="1"} 0.5' in text
 
 
-async def test_an_idle_instance_of_a_large_fleet_costs_one_request_per_check(
+async def test_health_check_of_an_idle_instance_in_a_large_fleet_fetches_neither_metrics_nor_models(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvferry.router.backends.proxy.monitor._MAX_SMALL_FLEET", 0, raising=False)

@@ -37,7 +37,7 @@ HANDOFF = Where(stage=Stage.HANDOFF)
         (apply_health(StoppingError(""), is_healthy=True), Scope.INSTANCE),
     ],
 )
-def test_each_error_is_blamed_on_the_right_request_model_pair_or_instance(error, scope):
+def test_each_error_is_attributed_to_the_request_the_model_an_instance_or_an_instance_pair(error, scope):
     assert find_scope(error) is scope
 
 
@@ -56,7 +56,7 @@ def test_suspension_time_doubles_until_the_instance_serves_the_same_model_succes
     assert vars(ledger) == vars(Ledger())
 
 
-def test_timeouts_suspend_an_instance_only_if_its_peers_succeed():
+def test_timeouts_stop_routing_to_an_instance_only_if_other_instances_succeed():
     ledger = Ledger()
     assert not any(ledger.note_timeout(name, 0, {"a", "b"} - {name}, 5) for name in "abab")
     ledger.note_success(["b"], "m")

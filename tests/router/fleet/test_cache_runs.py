@@ -149,7 +149,7 @@ def test_router_needs_less_than_a_byte_per_cached_token(page_tokens):
     assert num_bytes < 64_000
 
 
-def test_repeated_cache_reports_are_published_but_not_counted_as_extra_copies(monkeypatch):
+def test_block_reported_as_stored_twice_is_gone_after_one_removal_event(monkeypatch):
     model = Model(2)
     stored = model.store([1, 2, 3, 4])
     queue = [stored]
@@ -211,7 +211,7 @@ async def test_router_matches_cached_blocks_whose_parent_block_it_never_saw_unti
     assert not search(tokens, a=instance).num_inferred
 
 
-async def test_repeated_kv_events_leave_no_stale_blocks_in_the_mirror():
+async def test_duplicate_kv_events_leave_no_stale_blocks_in_the_routers_view_of_the_prefix_cache():
     model = Model(2)
     instance = create_instance()
     instance.cache.num_blocks = 3

@@ -104,7 +104,7 @@ async def test_announced_instances_join_and_drain(fleet):
     assert fleet.servers["p"].computed == 9
 
 
-async def test_router_that_starts_during_an_outage_does_not_deny_that_a_model_exists(monkeypatch):
+async def test_router_started_during_a_discovery_outage_returns_503_instead_of_404_for_an_unknown_model(monkeypatch):
     async def fail():
         raise PeerUnavailableError("Redis is down")
 
@@ -150,7 +150,7 @@ async def test_readiness_dashboard_and_log_name_the_models_that_cannot_be_disagg
 
 
 @pytest.mark.parametrize("path", ["/v1/completions", "/v1/chat/completions", "/tokenize", "/v1/messages"])
-async def test_request_for_an_engine_that_is_not_announced_yet_can_be_retried(fleet, path):
+async def test_request_gets_503_with_retry_after_until_an_engine_is_discovered(fleet, path):
     prompt = {"prompt": "x"} if path == "/v1/completions" else {"messages": [{"role": "user", "content": "x"}]}
     response = await fleet.http.post(path, json={"model": "m", "max_tokens": 9, "min_tokens": 2, **prompt})
     assert (response.status_code, "retry-after" in response.headers) == (503, True)
@@ -201,9 +201,7 @@ async def test_handoffs_pause_only_while_announced_weights_differ(fleet):
         assert ("revision: r1" in str((await fleet.http.get("/ready")).json()["why"])) == (prefill == "d")
 
 
-async def test_router_makes_an_idle_instance_run_a_step_to_refresh_its_fingerprint_if_its_peers_weights_differ(
-    fleet, monkeypatch
-):
+async def test_router_wakes_an_idle_prefill_instance_to_recheck_its_weights_when_decode_reports_other_weights(fleet, monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.vllm.monitor._FINGERPRINT_REFRESH_SECONDS", 0)
     await fleet.add("p", "d")
     assert fleet.servers["p"].steps == 0
@@ -256,7 +254,7 @@ async def test_a_prompt_goes_to_the_instance_whose_store_has_it(fleet):
         assert (await fleet.ask(**fields)).status_code == 200, "validation is left to vLLM"
 
 
-async def test_kv_events_override_routing_history():
+async def test_router_locates_cached_prefixes_by_kv_events_rather_than_by_where_it_sent_earlier_requests():
     import msgspec
     import zmq.asyncio
 

@@ -33,7 +33,7 @@ async def test_router_stall_during_a_connect_is_not_a_failure_to_connect(monkeyp
             assert response.status == 200
 
 
-async def test_router_stall_while_the_body_arrives_is_not_the_clients_idle_time():
+async def test_router_event_loop_stall_during_a_request_upload_does_not_trigger_the_idle_timeout():
     async with vllm_cluster([{}], [{}], idle_timeout=1.5) as router:
 
         async def send_in_parts():

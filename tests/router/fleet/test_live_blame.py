@@ -54,7 +54,7 @@ async def test_a_request_that_a_stopping_engine_aborts_is_completed_by_its_peer(
 
 
 @pytest.mark.parametrize("paused", [None, False], ids=["without /is_paused", "with /is_paused"])
-async def test_an_operators_abort_is_passed_on(paused):
+async def test_request_that_an_operator_aborts_on_the_engine_is_returned_as_aborted_and_not_retried(paused):
     async with vllm_cluster(decode=[{"aborts": "asked", "paused": paused}, {}]) as router:
         assert (await router.ask()).json()["choices"][0]["finish_reason"] == "abort"
         assert not router.decode[1].asked
@@ -86,7 +86,7 @@ async def test_prefill_kv_is_freed_even_if_the_router_never_receives_the_prefill
 
 
 @pytest.mark.parametrize("path", STREAM_REFUSALS)
-async def test_kv_is_released_if_the_decode_instance_refuses_within_a_stream(path):
+async def test_prefill_kv_is_released_if_decode_rejects_the_request_with_an_error_in_its_response_stream(path):
     declined = []
     refusal = STREAM_REFUSALS[path]
     async with fake_connector(declined) as address, vllm_cluster([{"connector": address}], [{"refusal": refusal}]) as router:
@@ -95,7 +95,7 @@ async def test_kv_is_released_if_the_decode_instance_refuses_within_a_stream(pat
         await eventually(lambda: name in declined, "the KV is released")
 
 
-async def test_lost_handoffs_of_an_adapter_suspend_only_that_adapter(monkeypatch):
+async def test_failed_kv_transfers_of_a_lora_adapter_disable_remote_prefill_only_for_that_adapter(monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.blame._MIN_ERROR_SECONDS", 60.0)
     async with vllm_cluster([ADAPTED], [ADAPTED | {"loses": True}]) as router:
 

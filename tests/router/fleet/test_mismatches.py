@@ -100,7 +100,7 @@ async def test_sglang_request_is_refused_if_the_only_compatible_decode_instance_
     assert_refused(await fleet.ask(), "page_size")
 
 
-async def test_request_for_a_model_that_sglang_renamed_gets_503_once_its_decode_instance_has_left(fleet):
+async def test_request_gets_503_without_a_decode_instance_even_if_an_sglang_weight_update_has_renamed_the_model(fleet):
     await fleet.add("p", info={})
     await fleet.add("d", info={})
     await fleet.wait_for("p", "d")
@@ -111,7 +111,7 @@ async def test_request_for_a_model_that_sglang_renamed_gets_503_once_its_decode_
 
 
 @pytest.mark.parametrize("state", [{}, {"kvferry_unidentified_weights": "an update has begun"}], ids=["old", "updating"])
-async def test_sglang_request_waits_for_a_weight_update_despite_an_incompatible_instance(fleet, state):
+async def test_sglang_request_waits_for_a_decode_instance_to_update_its_weights_if_the_other_is_incompatible(fleet, state):
     await add_mismatched(fleet, "page_size", "d")
     fleet.engines["p"].info["weight_version"] = "2"
     fleet.engines["d"].info |= state

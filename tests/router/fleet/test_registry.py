@@ -105,7 +105,7 @@ def test_a_pair_serves_only_after_a_successful_probe():
     assert (fleet.probe(), set(fleet.usable()), fleet.health()) == (1, {"p-d"}, (True, True))
 
 
-def test_roles_determine_pairs_and_block_sizes_may_differ():
+def test_prefill_and_decode_instances_are_paired_by_role_even_if_their_block_sizes_differ():
     assert set(Fleet(P, D, node("b", block_tokens=32)).usable()) == {"p-d", "p-b", "b-d", "b-b"}
     assert not Fleet(P).registry.statuses()
 
@@ -137,7 +137,7 @@ def test_number_of_probes_grows_linearly_with_the_number_of_instances(monkeypatc
     assert [choose_pair(fleet.registry, Demand("m"), Failures(), 0).key] == considered
 
 
-def test_instance_becomes_usable_even_if_most_peers_that_it_is_probed_with_are_dead():
+def test_prefill_instances_find_the_one_working_decode_instance_among_many_dead_ones():
     fleet = Fleet(*many(12), probe=False)
     fleet.probe(failing={f"d{number}" for number in range(11)})
     fleet.clock.advance(5)
@@ -145,7 +145,7 @@ def test_instance_becomes_usable_even_if_most_peers_that_it_is_probed_with_are_d
     assert set(fleet.usable()) == {f"p{number}-d11" for number in range(12)}
 
 
-def test_token_limit_of_a_model_survives_a_brief_absence_of_its_largest_instance():
+def test_max_request_length_is_unchanged_while_the_instance_with_the_largest_cache_is_briefly_down():
     small = node("bs", blocks=5)
     large = node("bl", blocks=9)
     fleet = Fleet(small, large)
@@ -161,7 +161,7 @@ def test_token_limit_of_a_model_survives_a_brief_absence_of_its_largest_instance
     assert fleet.registry.max_tokens("m") == 32
 
 
-def test_a_new_incarnation_or_worker_is_probed_again():
+def test_prefill_decode_pair_is_probed_again_after_its_sidecar_restarts_or_its_worker_changes():
     fleet = Fleet(P, D)
     newer = node("d", 2)
     for listing in ((P, D, newer), (P, newer, D)):
@@ -177,7 +177,7 @@ def test_a_new_incarnation_or_worker_is_probed_again():
     ("between", "seconds", "survives"),
     [((), 1, True), ((), 1000, False), ((replace(D, worker=None),), 1, False), ((replace(D, draining=True),), 1, False)],
 )
-def test_readiness_survives_only_a_brief_gap_in_the_directory(between, seconds, survives):
+def test_rediscovered_instance_is_ready_at_once_only_if_it_was_missing_briefly(between, seconds, survives):
     fleet = Fleet(P, D)
     fleet.announce(*between)
     fleet.announce(P)

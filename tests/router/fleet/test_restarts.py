@@ -80,7 +80,7 @@ async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(los
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_no_request_is_rejected_beside_600_streams_while_a_restarted_redis_is_repopulated(
+async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted_redis_is_repopulated(
     model_dir, hub, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)

@@ -54,7 +54,7 @@ def test_slow_link_is_blamed_on_the_right_endpoint_and_penalized_until_it_recove
 
 
 @pytest.mark.parametrize("cross", [0, 0.45, 0.6, 0.95])
-def test_noise_and_other_traffic_are_not_incidents(cross):
+def test_link_is_not_reported_as_degraded_for_measurement_noise_or_competing_traffic(cross):
     busy = {"bytes_per_second": 0.8 * RATE * (1 - cross), "cross_bytes_per_second": RATE * cross}
     incidents = plant({("a", None, None): busy}, seconds=150).tracker.incidents
     assert (incidents.open, list(incidents.closed)) == ({}, [])
@@ -81,7 +81,7 @@ def test_throughput_drop_on_a_permanently_cpu_starved_host_is_not_an_incident():
     assert not list_open(fabric.run(30).tracker)
 
 
-def test_a_slow_path_is_found_beside_other_traffic():
+def test_slow_network_path_between_two_nodes_is_detected_despite_cross_traffic():
     slow = {"bytes_per_second": 0.2 * RATE, "cross_bytes_per_second": 0.4 * RATE}
     assert list_open(plant({("a", "b", None): slow}).tracker) == [("path", "a", "b")]
 
@@ -118,7 +118,7 @@ def test_repeated_probes_on_a_busy_fleet_do_not_delay_fault_detection():
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_fault_is_not_attributed_with_fewer_than_three_peers(names):
+def test_cause_of_slow_links_is_reported_as_unknown_if_a_node_has_fewer_than_three_peers(names):
     tracker = plant({("a", None, None): 0.2}, names).tracker
     assert sorted(list_open(tracker)) == [("unknown", "a", name) for name in names[1:]]
     assert all("cannot tell" in each.summary for each in tracker.incidents.open.values())
@@ -135,7 +135,7 @@ def test_simultaneous_faults_are_separate_incidents():
     assert sorted(list_open(tracker)) == [("path", "c", "d"), ("receiver", None, "b"), ("sender", "a", None)]
 
 
-def test_sender_incident_becomes_a_path_incident_if_only_one_path_stays_slow():
+def test_incident_is_narrowed_from_a_slow_sender_to_its_only_link_that_stays_slow():
     fabric = plant({("a", None, None): 0.2})
     fabric.effects = {("a", "b", None): 0.2}
     assert list_open(fabric.run(30).tracker) == [("path", "a", "b")]
@@ -194,7 +194,7 @@ def test_link_incident_has_an_unknown_cause_and_says_why_if_the_port_counters_ar
         (("a", None, None), {}, 0.2),
     ],
 )
-def test_a_rail_is_avoided_only_if_a_healthy_one_is_left(pattern, avoided, factor):
+def test_slow_rdma_port_is_avoided_only_if_the_node_has_a_healthy_one_left(pattern, avoided, factor):
     tracker = plant({pattern: 0.2}, rails=RAILS).tracker
     assert (tracker.avoided_rails, tracker.health.get_factor("a", "b")) == (avoided, pytest.approx(factor, abs=0.05))
 
@@ -221,7 +221,7 @@ def test_rise_in_retransmissions_without_cross_traffic_degrades_a_link_even_at_f
     assert link.state == state
 
 
-def test_slow_traffic_toward_a_faulty_sender_does_not_open_a_second_link_incident():
+def test_node_that_sends_slowly_is_reported_as_one_fault_even_if_a_link_to_it_is_also_slow():
     assert list_open(plant({("a", None, None): 0.1, ("b", "a", None): 0.4}).tracker) == [("sender", "a", None)]
 
 
@@ -235,7 +235,7 @@ def test_link_that_has_always_been_slow_eventually_stops_being_an_incident():
     assert (states[59], states[-1]) == ("degraded", "healthy")
 
 
-def test_rail_that_never_reached_a_peer_stops_being_a_fault_once_another_rail_does():
+def test_rdma_port_that_never_reached_a_peer_is_no_longer_reported_as_faulty_once_another_port_reaches_it():
     matrix = LinkMatrix()
     for now, rail in enumerate(RAILS * 3):
         matrix.add("a", Probe("b", "rdma", rail, error="unreachable"), now)
@@ -248,7 +248,7 @@ def test_rail_that_never_reached_a_peer_stops_being_a_fault_once_another_rail_do
     assert [link.sender.rail for link in matrix] == list(RAILS), "a failure that is still reported counts"
 
 
-def test_a_partition_is_an_incident_but_a_dead_sidecar_is_not():
+def test_network_partition_is_reported_as_a_link_fault_but_a_dead_sidecar_is_not():
     assert list_open(plant({("a", "b", None): UNREACHABLE}).tracker) == [("path", "a", "b")]
     fabric = plant({(None, "b", None): UNREACHABLE}, seconds=0)
     fabric.errors["b"] = PeerUnavailableError("connection refused")
@@ -299,7 +299,7 @@ def test_slow_transfer_detection_keeps_separate_baselines_for_direct_and_staged_
 
 
 @pytest.mark.parametrize("factor", [0.2, 1])
-def test_slow_transfer_triggers_a_probe_of_its_path_and_only_the_probe_can_open_an_incident(factor):
+def test_slow_transfers_open_a_network_incident_only_if_a_probe_confirms_the_slowdown(factor):
     fabric = ModelledFabric("abcdefghijkl").run(45)
     peer = min(set("bcdefghijkl") - {each.peer for each in fabric.probes["a"]})
     fabric.effects = {("a", peer, None): factor}

@@ -79,7 +79,7 @@ def test_adding_tools_that_the_chat_template_ignores_is_still_diagnosed_as_a_cac
     assert second["prompt_cache_diagnostics"] == {"type": "cache_hit"}
 
 
-def test_miss_is_attributed_to_block_size_if_the_engine_hits_in_larger_units_than_its_blocks():
+def test_miss_is_attributed_to_block_size_if_the_prompt_is_shorter_than_the_engines_smallest_cache_hit():
     instance = Instance(2, hit_tokens=4096)
     instance.send(chat("", write(2048)), 2048, 0)
     assert instance.send(chat("", write(2048)), 2048, 0) == (Cause.BELOW_BLOCK, "blocks of 4096 tokens")
@@ -100,7 +100,7 @@ def test_miss_is_attributed_to_missing_recurrent_state_if_it_was_saved_after_the
         assert instance.send(chat(*texts) if path == CHAT else {"prompt": "".join(texts)}, 2200, 0, path)[0] is cause
 
 
-def test_miss_is_attributed_to_missing_recurrent_state_if_it_was_saved_within_the_generation_prompt():
+def test_next_chat_turns_miss_is_blamed_on_recurrent_state_that_was_saved_past_the_shared_prefix():
     instance = Instance(64, has_states=True)
     turns = [write(100), write(900)]
     instance.send(chat(*turns), 1026, 0)
@@ -108,7 +108,7 @@ def test_miss_is_attributed_to_missing_recurrent_state_if_it_was_saved_within_th
 
 
 @pytest.mark.parametrize("drops_billing", [False, True])
-def test_billing_header_changes_the_system_prompt_unless_the_engine_drops_it(drops_billing):
+def test_anthropic_billing_header_is_diagnosed_as_a_system_prompt_change_unless_the_engine_strips_it(drops_billing):
     instance = Instance()
     for turn in range(2):
         system = [{"type": "text", "text": text} for text in (f"x-anthropic-billing-header: cch={turn};", write(4800))]
@@ -179,12 +179,12 @@ def test_prompt_hashing_ignores_an_anthropic_billing_header_line_but_not_the_tex
     ("fields", "kind"),
     [({"role": "tool", "tool_call_id": f"chatcmpl-tool-{'0' * 32}"}, "text"), ({"role": "user"}, "input_text")],
 )
-def test_single_text_block_hashes_like_the_same_plain_string(fields, kind):
+def test_message_content_hashes_the_same_as_a_plain_string_and_as_a_single_text_part(fields, kind):
     contents = "Hello", [{"type": kind, "text": "Hello"}], [{"text": "Hello", "type": kind}]
     assert len({split({"input": [fields | {"content": each}]}).pack_hashes() for each in contents}) == 1
 
 
-def test_timestamp_in_the_system_prompt_is_a_system_changed_miss():
+def test_cache_miss_from_a_timestamp_is_attributed_to_a_changed_system_prompt():
     instance = Instance()
     causes = [instance.send(chat(f"It is 12:0{n}. {write(900)} Request {n}.", write(40, n)), 960, 0)[0] for n in range(2)]
     assert causes == [Cause.NEW_CONTENT, Cause.SYSTEM_CHANGED]
@@ -261,7 +261,7 @@ def test_miss_attribution_includes_the_conversation_behind_previous_response_id(
         ({"text": {"verbosity": "low"}}, "verbosity_changed"),
     ],
 )
-def test_changed_option_is_reported_as_a_miss_reason_only_if_the_cache_missed(field, reason):
+def test_cache_diagnostics_blame_a_changed_request_option_only_on_a_cache_miss(field, reason):
     instance = Instance()
     body = {"input": write(1000), "prompt_cache_options": {"comparison_response_id": "r1"}}
     instance.send(body, 1000, 0, RESPONSES, {"id": "r1"})

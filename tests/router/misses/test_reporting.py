@@ -55,7 +55,7 @@ async def test_sglangs_extra_key_field_does_not_affect_miss_attribution_on_vllm(
         assert await list_misses(router) == [{"new_content": 641}, {"below_block": 1}]
 
 
-async def test_misses_of_a_stream_without_usage_are_attributed_from_the_prefill_response():
+async def test_cache_misses_are_explained_from_the_prefill_response_if_the_stream_reports_no_token_usage():
     async with vllm_cluster([{}], [{}]) as router:
         for prompt in (f"{PROMPT}abc", f"{PROMPT}abcdefg"):
             (await router.ask(prompt=prompt, stream=True)).raise_for_status()
@@ -82,7 +82,7 @@ async def get_largest_miss(fleet):
     return largest["cause"], largest["detail"]
 
 
-async def test_prefix_that_a_store_has_but_did_not_deliver_is_named_as_the_cause(tmp_path, monkeypatch):
+async def test_miss_is_reported_as_a_slow_fetch_if_the_prefix_was_in_a_kv_store(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     async with store_fleet(tmp_path) as fleet:
@@ -122,9 +122,7 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
         assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
 
 
-async def test_explain_request_api_takes_the_miss_cause_from_a_kv_store_lookup_logged_under_the_response_id(
-    tmp_path, monkeypatch, capsys
-):
+async def test_cache_miss_of_a_responses_api_request_is_explained_from_the_kv_stores_lookup_log(tmp_path, monkeypatch, capsys):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
         unexplained = [Miss(Cause.UNEXPLAINED, 32)]
@@ -146,7 +144,7 @@ async def test_explain_request_api_takes_the_miss_cause_from_a_kv_store_lookup_l
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])
-async def test_messages_that_were_serialized_once_reach_both_engines_unchanged(extra):
+async def test_chat_messages_with_unusual_json_values_reach_prefill_and_decode_unchanged(extra):
     body = f'{{"model": "m", "messages": [{{"role": "user", "content": "é \\ud800"}}, [1e400]]{extra}}}'
     async with vllm_cluster([{}], [{}]) as router:
         (await router.http.post("/v1/chat/completions", content=body)).raise_for_status()

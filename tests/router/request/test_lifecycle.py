@@ -34,7 +34,7 @@ def machine(*, needs_decode: bool = True, streams: bool = True, deadline: float 
     return Attempts(Rules(needs_decode=needs_decode, streams=streams, deadline=deadline))
 
 
-def test_successful_request_runs_pair_choice_grant_prefill_and_decode_in_order() -> None:
+def test_successful_request_chooses_instances_then_reserves_decode_blocks_then_prefills_and_decodes() -> None:
     attempts = machine()
     assert attempts.start() == [steps.Choose()]
     assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
@@ -47,7 +47,7 @@ def test_successful_request_runs_pair_choice_grant_prefill_and_decode_in_order()
     assert attempts.state is State.ENDED
 
 
-def test_router_skips_reserving_decode_blocks_until_a_failover_if_the_engine_allocates_them_itself() -> None:
+def test_decode_engine_that_allocates_its_own_blocks_is_prepared_before_prefill_only_on_failover() -> None:
     attempts = Attempts(Rules(needs_decode=True, streams=True, deadline=100, max_failovers=1, needs_grant=False))
     assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]
     for event in (steps.DecodeReady(), steps.Decoded(last=False), steps.Failed(Part.DECODE, GONE, resumable=True)):
@@ -62,7 +62,7 @@ def test_single_token_request_runs_only_prefill_and_reserves_no_decode_blocks() 
     assert attempts.handle(steps.FirstToken(last=True, token=7), 0) == [steps.Emit(), steps.Cancel(Part.PREFILL), steps.End(None)]
 
 
-def test_request_waits_briefly_for_the_handoff_report() -> None:
+def test_request_that_has_finished_decoding_waits_for_the_kv_transfer_report_before_it_ends() -> None:
     attempts = machine()
     for event in (steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7)):
         attempts.handle(event, 0)
@@ -86,7 +86,7 @@ def test_only_retryable_errors_are_retried(reason: Reason) -> None:
     assert isinstance(commands[-1], steps.StartTimer if reason in again else steps.End)
 
 
-def test_internal_error_is_retried_once_whatever_failed_before() -> None:
+def test_internal_error_gets_exactly_one_retry_even_after_retries_for_other_errors() -> None:
     attempts = machine()
     ends = []
     for error in (OutOfBlocksError("full"), InternalError("odd"), PeerUnavailableError("gone"), InternalError("odd")):
@@ -97,7 +97,7 @@ def test_internal_error_is_retried_once_whatever_failed_before() -> None:
     assert ends == [False, False, False, True]
 
 
-def test_wait_for_a_full_pool_is_bounded() -> None:
+def test_request_stops_retrying_after_a_time_limit_if_the_kv_pool_stays_full() -> None:
     attempts = machine(deadline=1e9)
     now = 0.0
     ended: list[steps.Command] = []
@@ -112,7 +112,7 @@ def test_wait_for_a_full_pool_is_bounded() -> None:
     assert FULL_SECONDS <= now < FULL_SECONDS + 2
 
 
-def test_time_limit_for_retrying_on_full_pools_restarts_once_decode_blocks_are_granted() -> None:
+def test_time_limit_for_overload_retries_restarts_once_the_decode_instance_has_reserved_blocks() -> None:
     attempts = machine(deadline=1e9)
     for event in (steps.Chosen(), steps.Failed(Part.GRANT, OutOfBlocksError("full")), steps.TimerFired(), steps.Chosen()):
         attempts.handle(event, 0)
@@ -121,7 +121,7 @@ def test_time_limit_for_retrying_on_full_pools_restarts_once_decode_blocks_are_g
     assert isinstance(commands[-1], steps.StartTimer)
 
 
-def test_retries_on_an_overloaded_prefill_worker_time_out_even_if_decode_blocks_are_reserved_each_time() -> None:
+def test_reserving_decode_blocks_does_not_reset_the_retry_timeout_for_an_overloaded_prefill_worker() -> None:
     attempts = machine(deadline=1e9)
     busy = steps.Failed(Part.PREFILL, OverloadedError("busy"))
     for now in (0.0, FULL_SECONDS - 1):

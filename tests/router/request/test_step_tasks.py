@@ -35,7 +35,7 @@ class Request:
         return self.log
 
 
-async def test_first_follow_up_step_reuses_the_asyncio_task_of_the_step_that_started_it():
+async def test_first_step_started_by_a_finishing_request_step_reuses_its_asyncio_task():
     request = Request()
     request.start(Part.GRANT, lambda: (request.start(Part.PREFILL, waits=True), request.start(Part.DECODE, waits=True)))
     assert await request.settle() == [Part.GRANT, Part.PREFILL, Part.DECODE]
@@ -54,13 +54,13 @@ async def test_retry_started_by_a_failed_request_step_is_not_cancelled_with_that
     assert await request.settle() == [Part.PREFILL, Part.CHOICE]
 
 
-async def test_a_step_that_is_cancelled_before_it_begins_never_runs():
+async def test_decode_task_that_is_cancelled_before_it_starts_never_runs():
     request = Request()
     request.start(Part.PREFILL, lambda: request.start(Part.DECODE), request.steps.cancel_all)
     assert await request.settle() == [Part.PREFILL]
 
 
-async def test_request_step_started_by_a_step_of_the_same_kind_runs_and_can_be_cancelled():
+async def test_instance_selection_task_started_from_within_another_runs_and_can_be_cancelled():
     request = Request()
     request.start(Part.CHOICE, lambda: request.start(Part.CHOICE, waits=True))
     await request.settle()
@@ -68,7 +68,7 @@ async def test_request_step_started_by_a_step_of_the_same_kind_runs_and_can_be_c
     assert await request.settle() == [Part.CHOICE, Part.CHOICE, ("cancelled", Part.CHOICE)]
 
 
-async def test_callback_of_a_cancelled_request_step_never_runs_even_if_the_step_is_started_again():
+async def test_restarting_a_cancelled_decode_task_runs_only_the_new_tasks_callback():
     request = Request()
     request.start(Part.DECODE, request.log.clear, waits=True)
     await request.settle()

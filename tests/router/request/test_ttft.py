@@ -95,7 +95,7 @@ def test_malformed_tokenize_time_header_is_ignored(value):
         (b"{}", True),
     ],
 )
-def test_only_a_delta_with_nothing_but_a_role_does_not_count_as_a_token(delta, expected):
+def test_streamed_delta_counts_as_a_token_unless_it_has_only_a_role(delta, expected):
     assert has_token(b'data: {"choices":[{"delta":%b}]}\n\n' % delta) is expected
 
 
@@ -149,7 +149,7 @@ def test_slow_path_counts_cover_only_the_requested_time_window():
         assert [(each.cause, each.num_requests) for each in series.sample(window, now=1002).slow_paths] == [("media", expected)]
 
 
-def test_engine_counters_count_from_their_first_scrape_and_survive_restarts():
+def test_engine_counter_deltas_start_at_the_first_scrape_and_handle_counter_resets():
     monitor = SimpleNamespace(first_tokens=None)
     reader = SlowPathReader(Metrics(), {"d": monitor})
     assert not reader.take_new()

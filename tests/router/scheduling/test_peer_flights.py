@@ -55,7 +55,7 @@ def describe(scheduler, now):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_router_mirrors_a_peers_load_and_estimates_after_reports_in_any_order(seed):
+def test_two_routers_agree_on_load_estimates_whatever_the_order_of_a_requests_progress_reports(seed):
     rng = Random(seed)
     routers = Routers()
     flights = []
@@ -94,7 +94,7 @@ def test_load_of_a_peer_router_is_dropped_after_a_lost_late_or_missing_update(fa
     assert routers.count_mirrored() == 1
 
 
-def test_requests_that_a_peer_router_omits_from_its_rate_limited_updates_are_counted_from_engine_load_reports():
+def test_engine_load_reports_reveal_requests_that_a_peer_router_did_not_report():
     routers = Routers()
     for _ in range(1000):
         routers.place(0)
@@ -108,7 +108,7 @@ def read_pressure(scheduler, now, others=None):
     return measure_pressure(scheduler, Controller(scheduler, Limits()), now, others)["simulated"]
 
 
-def test_two_routers_report_the_same_pool_pressure_as_one_even_if_load_is_shared_one_way():
+def test_router_that_adds_its_peers_load_reports_the_same_pressure_as_one_router_serving_all_requests():
     routers = Routers()
     single = Scheduler(_register(SPEC))
     for name in SPEC.decodes:
@@ -123,7 +123,7 @@ def test_two_routers_report_the_same_pool_pressure_as_one_even_if_load_is_shared
     assert read_pressure(routers.sender, 0, others) == pytest.approx(read_pressure(single, 0))
 
 
-def test_load_of_a_silent_peer_router_counts_as_decode_pressure_until_the_engine_reports_its_load():
+def test_requests_of_an_unresponsive_peer_router_count_as_load_until_the_engine_reports_its_own():
     routers = Routers()
     name = routers.place(0).pair.decode.name
     routers.receiver.registry.records[name].backlog.used_tokens = 0

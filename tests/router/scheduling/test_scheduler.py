@@ -169,14 +169,16 @@ def test_failures_and_cooldowns_outweigh_cache_hits(policy):
 @pytest.mark.parametrize(
     ("objective", "needs_handoff", "prefill"), [(0, False, "d"), (0.1, False, "d"), (0.021, False, "p"), (0, True, "p")]
 )
-def test_local_prefill_relieves_a_queue_within_the_tpot_bound(objective, needs_handoff, prefill):
+def test_decode_instance_prefills_locally_to_avoid_a_prefill_queue_only_if_the_tpot_target_allows(
+    objective, needs_handoff, prefill
+):
     fleet = Fleet("p d", Joint(objective)).train()
     for _ in range(3):
         fleet.place(needs_handoff=True)
     assert fleet.choose(needs_handoff=needs_handoff).pair.prefill.name == prefill
 
 
-def test_no_prefill_queue_is_long_enough_to_outweigh_the_tpot_bound():
+def test_scheduler_disaggregates_to_meet_the_tpot_limit_even_with_a_very_long_prefill_queue():
     fleet = Fleet("p d").train()
     fleet.place(needs_handoff=True).prefill.backlog.busy_until += 1000
     local = fleet.choose()
@@ -186,7 +188,7 @@ def test_no_prefill_queue_is_long_enough_to_outweigh_the_tpot_bound():
 
 
 @pytest.mark.parametrize(("age", "is_local"), [(0.1, False), (0.7, True)])
-def test_local_prefill_is_avoided_if_its_stall_could_break_a_short_responses_tpot(age, is_local):
+def test_decode_instance_does_not_prefill_if_a_running_request_could_then_miss_its_tpot_target(age, is_local):
     """Responses end after 10 or 49 steps of 20 ms. A stall of 0.95 s leaves them within 50 ms only after 32 steps."""
     fleet = Fleet("p d", Joint(0.05)).train()
     for _ in range(32):
@@ -254,7 +256,7 @@ def test_a_shared_prefix_spreads_over_the_decode_instances(policy, num_tokens):
     assert list(loads.values()) == pytest.approx([15] * 4, abs=1)
 
 
-def test_the_cached_tokens_of_a_messages_response_count_towards_its_prompt():
+def test_prompt_length_estimate_includes_the_cached_tokens_in_an_anthropic_messages_response():
     fleet = Fleet("p d")
     feedback = Feedback(fleet.place(0, prompt_bytes=2000), lambda: 1.0)
     feedback.note_prefill(b'{"usage":{"input_tokens":8,"cache_creation_input_tokens":32,"cache_read_input_tokens":960}}')
@@ -382,7 +384,7 @@ def test_inline_media_does_not_count_as_text():
 
 
 @each_policy
-def test_placement_previews_spread_over_instances_and_add_no_load(policy):
+def test_scheduling_dry_runs_spread_over_prefill_instances_without_counting_as_load(policy):
     fleet = Fleet("p1 p2 p3 d1", policy)
     plans = []
     for _ in range(3):

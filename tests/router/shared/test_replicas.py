@@ -106,7 +106,7 @@ async def call(router, method, **request):
     return (await router.http.post(f"/admin/api/{method}", json=request, headers=headers)).json()
 
 
-async def test_wrong_kv_in_an_audit_suspends_the_pair_on_all_routers_until_any_router_lifts_it(replicas):
+async def test_wrong_kv_suspends_the_prefill_decode_pair_on_all_routers_until_an_admin_reenables_it_on_one(replicas):
     async def read(router):
         cluster = await call(router, "GetCluster")
         num_suspended = sum("an audit found wrong KV" in each["cause"] for each in cluster["links"])

@@ -174,7 +174,7 @@ class Run:
 
 
 @pytest.mark.parametrize("num_seeds", [8, pytest.param(100, marks=(pytest.mark.slow, pytest.mark.extended))])
-async def test_routers_show_the_same_state_as_one_router_that_never_restarts(world, run_seed, num_seeds):
+async def test_routers_that_share_state_through_redis_agree_with_a_single_router_that_never_restarts(world, run_seed, num_seeds):
     for number in range(num_seeds):
         await world.client.flushall()
         await Run(world, f"{run_seed} {number}").play()

@@ -72,7 +72,7 @@ def test_handoff_invariants_hold_in_random_fault_scenarios_with_direct_device_tr
     require_invariants("direct", range(first, first + 16))
 
 
-def test_every_kind_of_broken_direct_path_falls_back_to_host_staging():
+def test_every_kind_of_gpu_to_gpu_transfer_failure_falls_back_to_host_staging():
     require_invariants("direct_path_is_broken", range(32))
 
 
@@ -121,7 +121,7 @@ def test_direct_transport_that_passes_its_self_test_but_fails_on_one_ranks_kv_is
 
 
 @pytest.mark.parametrize(("load_seconds", "max_failures"), [(10.0, 0), (1.0, 4)])
-def test_direct_transport_that_hangs_is_suspended_although_its_kv_loads_time_out_first(load_seconds, max_failures):
+def test_hanging_rdma_transport_is_suspended_even_if_kv_loads_time_out_before_it_reports_an_error(load_seconds, max_failures):
     plan = make_direct_plan(DevicePath.AUTO, 6.0, rdma=Health.HANGS)
     world = World(replace(plan, uses_client=True))
     world.load_seconds = load_seconds
@@ -141,7 +141,7 @@ class FlakyPortWorld(World):
         return super()._connect_peer(located)
 
 
-def test_required_nixl_transport_recovers_soon_after_a_connection_to_the_peer_fails():
+def test_nixl_only_handoffs_recover_soon_after_a_connection_to_the_peer_fails():
     world = FlakyPortWorld(replace(make_direct_plan(DevicePath.NIXL, 1.0), network=Faults(delay=0.01))).run()
     assert not any(world.outcomes.values())
     assert not world.violations  # A plan with faults ends with hand-offs that must succeed.

@@ -20,7 +20,7 @@ def assert_near_lru(workload):
     assert Replay(workload, DEFAULT).run() >= 0.95 * Replay(workload, Eviction.LRU).run() - 0.04, workload
 
 
-def test_eviction_keeps_multi_block_values_whole_and_beats_lru():
+def test_default_policy_evicts_all_blocks_of_a_cache_entry_together_and_gets_more_hits_than_lru():
     replay = Replay(Workload(num_requests=500, announces_values=False), DEFAULT)
     assert replay.run() > 0.5  # LRU has less than 0.3.
     assert replay.count_cut_values() <= 1

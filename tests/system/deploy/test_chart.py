@@ -174,7 +174,7 @@ def get_engine(objects, role="decode"):
 
 @pytest.mark.parametrize("path", DevicePath)
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-def test_device_path_reaches_the_engine_and_only_nixl_opens_ports(kind, path):
+def test_chart_passes_the_gpu_transport_to_the_engine_and_opens_ports_only_if_nixl_may_be_used(kind, path):
     rdma = {"enabled": True, "resources": {"rdma/sidecar": 1}}
     engine = {"kind": kind, "connector": {"device_path": path.value}, "runAsRoot": True}
     objects = render({"engine": engine, "rdma": rdma, "nixl": {"resources": {"rdma/engine": 2}}})
@@ -209,7 +209,7 @@ def test_prestop_hook_of_worker_pods_waits_for_the_leader_pods_whole_grace_perio
     assert [each["spec"]["terminationGracePeriodSeconds"] for each in pods] == [130, 130]
 
 
-def test_engine_is_privileged_only_on_request_and_with_nixl():
+def test_engine_container_is_privileged_only_if_the_values_ask_for_it_and_enable_nixl():
     assert get_engine(render(EFA))["securityContext"]["privileged"]
     for values in (NIXL, EFA | {"engine": {}}):
         assert "privileged" not in get_engine(render(values))["securityContext"]

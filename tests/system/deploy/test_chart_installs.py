@@ -114,7 +114,7 @@ def test_api_server_accepts_multi_node_engine_workloads_and_their_autoscalers(ap
     assert len(apiserver.list("PersistentVolumeClaim", namespace)) == 2
 
 
-def test_routes_reach_the_router_over_https_and_pods_use_the_service_account(apiserver):
+def test_ingress_and_httproute_reach_the_router_over_https_and_pods_use_the_service_account(apiserver):
     namespace = apiserver.create_namespace("restricted")
     hosts = ["llm.example.com"]
     values = {

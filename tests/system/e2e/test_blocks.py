@@ -110,7 +110,9 @@ def test_prompt_is_found_pinned_and_evicted_by_text_and_by_key(shared_cluster: C
     assert "by=ipv4:127.0.0.1:" in log
 
 
-def test_a_prompt_is_copied_to_another_node_by_text(shared_cluster: ClusterProcess, blocks: Blocks) -> None:
+def test_blocks_migrate_command_copies_a_prompts_kv_to_another_node_given_the_prompt_text(
+    shared_cluster: ClusterProcess, blocks: Blocks
+) -> None:
     text = ("This prompt is wanted on another node than the one that forgets it. ", "--namespace=brown")
     ask(shared_cluster, "brown", text[0])
     assert [each["blocks"] for each in blocks("evict", *text, "--node=decode-0")] == [4]

@@ -14,7 +14,7 @@ PROMPT = list(range(20, 121))
 REQUEST = {"prompt": PROMPT, "max_tokens": 12, "temperature": 0, "return_token_ids": True}
 
 
-def test_split_request_transfers_kv_and_matches_transformers(shared_cluster):
+def test_disaggregated_request_transfers_kv_and_gives_the_same_tokens_as_hf_transformers(shared_cluster):
     (expected,) = undivided(shared_cluster.run_dir.parent / "model", [(PROMPT, 12)])
     # A response omits the transfer report if that arrives after the last token, so send several.
     responses = [shared_cluster.complete(**REQUEST, kv_namespace=f"smoke-{n}").raise_for_status().json() for n in range(5)]

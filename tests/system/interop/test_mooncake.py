@@ -23,7 +23,7 @@ def real_store(monkeypatch):
         yield contenders.Mooncake(stack, buffer, is_local=False)._store
 
 
-def test_generated_calls_give_the_same_results_as_mooncake(real_store, open_mooncake, run_seed):
+def test_random_store_api_calls_give_the_same_results_on_kvferry_as_on_mooncake(real_store, open_mooncake, run_seed):
     ours = open_mooncake()
     for seed in range(run_seed, run_seed + 50):
         compare(seed, real_store, ours, Model())

@@ -188,7 +188,7 @@ async def test_a_failure_on_either_side_fails_the_other_and_the_next_update_work
     assert received == describe(make_weights(2))
 
 
-async def test_a_silent_trainer_times_out(create):
+async def test_receiving_weights_times_out_if_the_trainer_sends_nothing(create):
     worker = create(timeout=0.5)
     connect([create(is_master=True)], [worker])
     with pytest.raises(PeerUnavailableError, match="the trainer did not pass on bucket 0"):
@@ -196,7 +196,7 @@ async def test_a_silent_trainer_times_out(create):
 
 
 @pytest.mark.parametrize("options", [{"bucket_size": 0}, {"timeout": 0}, {"timeout": "1m"}])
-async def test_bad_options_are_refused(create, options):
+async def test_verl_checkpoint_engine_refuses_a_bucket_size_or_timeout_that_is_not_a_positive_number(create, options):
     with pytest.raises(ConfigError, match="positive"):
         create(**options)
 

@@ -90,7 +90,7 @@ async def test_sidecar_cannot_drain_another_host(cluster):
     }
 
 
-async def test_administrator_lists_blocks(cluster):
+async def test_client_with_an_admin_certificate_may_list_a_sidecars_blocks(cluster):
     with cluster.network.add_host("operator") as host:
         target = cluster.instances[0]
         process = host.start_kvferry("blocks", f"--daemon={target.ip}:{CONTROL}", "--json", f"--mtls-dir={cluster.pki / 'admin'}")

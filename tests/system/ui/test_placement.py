@@ -29,7 +29,7 @@ def test_search_finds_a_new_prefix_by_text_tokens_key_and_request(ui, cluster):
     ui.expect_cells(stored.holder, 7)
 
 
-def test_search_applies_the_chat_template_and_finds_the_tenant(ui, cluster):
+def test_dashboard_search_finds_a_cached_chat_prompt_and_its_tenant_from_the_message_text(ui, cluster):
     text = make_prompt("chat", 4)
     body = {"model": cluster.model, "messages": [{"role": "user", "content": text}], "max_tokens": 2, "kv_namespace": "acme"}
     cluster.http.post(f"{cluster.url}/v1/chat/completions", json=body).raise_for_status()
@@ -59,7 +59,7 @@ def test_migrate_action_moves_a_prefix_on_the_placement_map(ui, cluster):
     expect(ui.row("Audit log", "migrate").first).to_contain_text(re.compile(f"{stored.holder}→{stored.other}.*admin.*succeeded"))
 
 
-def test_migrate_copies_by_default_and_can_be_repeated(ui, cluster):
+def test_migrating_a_prefix_in_the_ui_keeps_the_source_copy_by_default(ui, cluster):
     stored = cluster.store("copy", 8)
     ui.search(stored.prompt)
     for _ in range(2):

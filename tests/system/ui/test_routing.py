@@ -10,7 +10,7 @@ from tests.system.ui.cluster import Cluster
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 
 
-def test_request_details_show_the_predicted_ttft_and_the_alternatives_of_a_joint_placement(browser, tmp_path):
+def test_request_details_show_the_predicted_ttft_and_the_routing_options_considered(browser, tmp_path):
     flags = "--prefill=2", "--pool-bytes=6MiB", "--placement=joint", f"--admin-key={ADMIN_KEY}"
     with (
         started(tiny_llama(tmp_path / "model"), tmp_path / "run", *flags, mock=True, cls=Cluster) as cluster,

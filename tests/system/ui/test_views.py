@@ -54,7 +54,7 @@ def test_pool_counts_agree_with_the_cli(ui, cluster):
     expect(ui.row("Pools", holder).get_by_role("cell")).to_have_text([holder, *counts[:6]])
 
 
-def test_request_shows_stages_routing_and_misses(ui, cluster):
+def test_dashboard_shows_a_requests_stages_chosen_instance_and_cache_misses(ui, cluster):
     first = cluster.store("explain", 6)
     # With a replica on both instances, the hits do not depend on how soon the directory learns of the prefix.
     copy = {"prefix": {"text": first.prompt}, "destination": first.other}

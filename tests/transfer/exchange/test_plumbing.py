@@ -22,7 +22,7 @@ NODE = NodeAddress("d", "0")
 REPORT = HandoffReport("r", NODE, NODE, Path.TCP, 16, 10**9, 1, 1.0, 0.001)
 
 
-def test_revocation_by_a_rank_is_visible_in_the_sidecars_mapping_of_the_revocation_file():
+def test_sidecar_sees_through_shared_memory_which_kv_a_rank_has_forbidden_it_to_send():
     rank = Marks()
     sidecar = Marks(os.dup(rank.fd))
     rank.revoke(7)
@@ -32,7 +32,7 @@ def test_revocation_by_a_rank_is_visible_in_the_sidecars_mapping_of_the_revocati
     sidecar.close()
 
 
-def test_revocation_file_that_can_be_truncated_is_refused():
+def test_shared_memory_file_for_cancelling_sends_is_refused_unless_sealed_against_truncation():
     with os.fdopen(create_memfd("marks"), "r+b") as file:
         file.truncate(1 << 20)
         with pytest.raises(ValueError, match="truncated"):
@@ -78,7 +78,7 @@ def test_receive_progress_is_reported_to_the_rank_at_intervals_and_stops_after_a
     assert table.handle(m.Arrived(1, 60), 0.0) == []
 
 
-def test_rank_delays_its_kv_offers_to_the_sidecar_and_batches_them_with_its_next_other_message():
+def test_rank_batches_the_announcement_of_a_new_handoff_with_its_next_message_to_the_sidecar():
     class Link:
         def send(self, messages):
             writes.append(messages)

@@ -110,7 +110,7 @@ ENDINGS = pytest.mark.parametrize(
 )
 
 
-def test_grant_completes_once_all_pages_have_arrived_and_its_write_window_has_quiesced() -> None:
+def test_incoming_transfer_completes_once_all_pages_have_arrived_and_no_write_is_in_flight() -> None:
     it = Opened()
     assert it.commands == [OpenWindow(it.grant)]
     it.arrive(replace(WHOLE, first_layer=1, layers=1), now=40.0)
@@ -129,7 +129,7 @@ def test_grant_completes_once_all_pages_have_arrived_and_its_write_window_has_qu
     assert len(it.commands) == 3
 
 
-def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_write_window() -> None:
+def test_transfer_of_a_fully_cached_prompt_completes_at_once_and_gives_the_sender_no_write_access() -> None:
     it = Opened(grant_of(tokens=12, cached=12))
     assert it.commands == [Completed(it.grant)]
     assert it.state() is GrantState.COMPLETE
@@ -138,7 +138,7 @@ def test_grant_with_nothing_to_transfer_is_complete_at_once_and_has_no_write_win
 
 
 @ENDINGS
-def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(ending: Callable[[Opened], None]) -> None:
+def test_blocks_of_an_aborted_receive_are_freed_only_after_in_flight_writes_end(ending: Callable[[Opened], None]) -> None:
     it = Opened()
     it.arrive(replace(WHOLE, layers=1))
     ending(it)
@@ -158,7 +158,9 @@ def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(e
 
 
 @ENDINGS
-def test_write_window_closes_once_even_if_its_grant_ends_while_it_is_closing(ending: Callable[[Opened], None]) -> None:
+def test_senders_write_access_is_revoked_only_once_if_the_transfer_ends_during_revocation(
+    ending: Callable[[Opened], None],
+) -> None:
     it = Opened()
     it.arrive(WHOLE)
     if ending is Opened.peer_failed:
@@ -173,7 +175,7 @@ def test_write_window_closes_once_even_if_its_grant_ends_while_it_is_closing(end
     assert it.kinds == [OpenWindow, CloseWindow, Failed, FreeBlocks]
 
 
-def test_write_that_arrives_after_the_deadline_fails_the_grant() -> None:
+def test_incoming_transfer_fails_if_a_write_arrives_after_its_deadline() -> None:
     it = Opened()
     it.arrive(WHOLE, now=100.0)
     assert it.kinds == [OpenWindow, Failed, CloseWindow]
@@ -181,7 +183,7 @@ def test_write_that_arrives_after_the_deadline_fails_the_grant() -> None:
     assert isinstance(it.commands[1].error, DeadlineExceededError)
 
 
-def test_fully_written_grant_survives_the_loss_of_its_sender_but_still_expires_at_its_deadline() -> None:
+def test_fully_received_transfer_survives_the_loss_of_its_sender_but_still_expires_at_its_deadline() -> None:
     it = Opened()
     it.arrive(WHOLE)
     it.quiet()
@@ -194,7 +196,7 @@ def test_fully_written_grant_survives_the_loss_of_its_sender_but_still_expires_a
     assert it.state() is GrantState.GONE
 
 
-def test_late_report_of_pages_written_twice_fails_an_already_completed_grant() -> None:
+def test_completed_transfer_fails_if_a_duplicate_page_write_is_reported_afterwards() -> None:
     """News of an arrival may wait behind that which completed the grant."""
     it = Opened()
     it.arrive(WHOLE)
@@ -209,7 +211,7 @@ def verified() -> Opened:
 
 
 @pytest.mark.parametrize("first", ["pages", "checksums"])
-def test_pages_are_verified_only_once_they_can_no_longer_change(first: str) -> None:
+def test_checksums_of_received_pages_are_verified_only_once_the_sender_can_no_longer_write(first: str) -> None:
     it = verified()
     if first == "pages":
         it.arrive(WHOLE)
@@ -228,7 +230,7 @@ def test_pages_are_verified_only_once_they_can_no_longer_change(first: str) -> N
     it.table.adopt(it.grant.grant, EPOCH)
 
 
-def test_pages_with_wrong_checksums_never_complete() -> None:
+def test_checksum_mismatch_fails_the_incoming_transfer_and_frees_its_blocks() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12)
@@ -244,7 +246,7 @@ def test_pages_with_wrong_checksums_never_complete() -> None:
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(100.0)])
-def test_a_grant_that_ends_during_checksum_verification_frees_its_blocks_at_once(end: Callable[[Opened], None]) -> None:
+def test_incoming_transfer_aborted_during_checksum_verification_frees_its_blocks_at_once(end: Callable[[Opened], None]) -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12)
@@ -256,7 +258,7 @@ def test_a_grant_that_ends_during_checksum_verification_frees_its_blocks_at_once
     assert len(it.commands) == 5
 
 
-def test_grant_completes_normally_if_the_sender_repeats_its_checksums() -> None:
+def test_incoming_transfer_completes_normally_if_the_sender_repeats_its_checksums() -> None:
     """The writer does so when a connection broke, since nobody tells it whether they had come."""
     it = verified()
     it.vouch(11, 12)
@@ -268,7 +270,7 @@ def test_grant_completes_normally_if_the_sender_repeats_its_checksums() -> None:
     assert it.kinds == [OpenWindow, CloseWindow, CheckPages, Completed]
 
 
-def test_writer_that_is_lost_before_it_sends_checksums_fails_the_grant() -> None:
+def test_incoming_transfer_fails_if_the_sender_is_lost_before_it_sends_checksums() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.peer_failed()
@@ -276,7 +278,7 @@ def test_writer_that_is_lost_before_it_sends_checksums_fails_the_grant() -> None
 
 
 @pytest.mark.parametrize("checksums", [(), (1, 2, 3)])
-def test_unexpected_checksums_fail_the_grant(checksums: tuple[int, ...]) -> None:
+def test_incoming_transfer_fails_if_the_sender_sends_the_wrong_number_of_checksums(checksums: tuple[int, ...]) -> None:
     it = verified()
     it.vouch(*checksums)
     assert it.kinds == [OpenWindow, Failed, CloseWindow]
@@ -296,7 +298,7 @@ def test_repeated_batches_of_checksums_are_ignored(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(("first_block", "checksums"), [(0, (1,)), (2, (1, 2)), (1 << 63, (1,))])
-def test_grant_fails_if_the_sender_sends_checksums_for_blocks_not_selected_for_verification(
+def test_incoming_transfer_fails_if_the_sender_sends_checksums_for_blocks_not_selected_for_verification(
     first_block: int, checksums: tuple[int, ...]
 ) -> None:
     it = verified()
@@ -305,7 +307,7 @@ def test_grant_fails_if_the_sender_sends_checksums_for_blocks_not_selected_for_v
     assert isinstance(failed.error, ProtocolError)
 
 
-def test_checksums_that_arrive_after_the_deadline_fail_the_grant() -> None:
+def test_incoming_transfer_fails_if_its_checksums_arrive_after_its_deadline() -> None:
     it = verified()
     it.arrive(WHOLE)
     it.vouch(11, 12, now=100.0)
@@ -314,7 +316,7 @@ def test_checksums_that_arrive_after_the_deadline_fail_the_grant() -> None:
 
 
 @pytest.mark.parametrize("told", [(), (11,)])
-def test_grant_stops_waiting_for_checksums_from_a_writer_without_support(told: tuple[int, ...]) -> None:
+def test_receiver_stops_waiting_for_checksums_if_the_sender_does_not_support_them(told: tuple[int, ...]) -> None:
     it = verified()
     if told:
         it.vouch(*told)
@@ -329,7 +331,7 @@ def test_grant_stops_waiting_for_checksums_from_a_writer_without_support(told: t
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
-def test_report_that_writes_have_stopped_is_refused_while_the_grant_still_accepts_writes(end: Callable[[Opened], None]) -> None:
+def test_incoming_transfer_cannot_be_marked_quiescent_while_it_still_accepts_writes(end: Callable[[Opened], None]) -> None:
     it = Opened()
     with pytest.raises(InternalError, match="QUIESCED in state GRANTED"):
         it.quiet()
@@ -357,7 +359,7 @@ def test_report_that_writes_have_stopped_is_refused_while_the_grant_still_accept
         (PagesReady(2**32 - 1, 2**32 - 1, 2**32 - 1, 2**32 - 1), None),
     ],
 )
-def test_unexpected_pages_fail_the_grant(span: PagesReady, nbytes: int | None) -> None:
+def test_incoming_transfer_fails_with_a_protocol_error_if_unexpected_pages_arrive(span: PagesReady, nbytes: int | None) -> None:
     it = Opened()
     it.arrive(PagesReady(0, 1, 4, 1))
     it.arrive(span, nbytes)
@@ -367,7 +369,7 @@ def test_unexpected_pages_fail_the_grant(span: PagesReady, nbytes: int | None) -
 
 
 @pytest.mark.parametrize(("number", "epoch"), [(2, 3), (1, 2), (1, 4)])
-def test_events_of_an_ended_grant_are_ignored(number: int, epoch: int) -> None:
+def test_late_messages_about_an_ended_transfer_do_not_affect_the_current_one(number: int, epoch: int) -> None:
     it = Opened()
     named = (GrantId(number), Epoch(epoch))
     assert it.table.arrived(*named, WHOLE, span_bytes(LAYOUT, WHOLE), 0.0) == ()
@@ -384,7 +386,7 @@ def test_events_of_an_ended_grant_are_ignored(number: int, epoch: int) -> None:
 
 
 @given(made=sides(1), data=st.data())
-def test_writable_bytes_of_a_grant_are_exactly_its_uncached_pages(
+def test_sender_may_write_exactly_the_bytes_of_the_tokens_that_the_receiver_has_not_cached(
     made: tuple[list[Side], PagesReady], data: st.DataObject
 ) -> None:
     side = made[0][0]
@@ -399,7 +401,7 @@ def test_writable_bytes_of_a_grant_are_exactly_its_uncached_pages(
     ] == byte_offsets(side.layout, table, owed)  # fmt: skip
 
 
-def test_grant_of_a_middle_pipeline_stage_uses_model_wide_layer_numbers() -> None:
+def test_transfer_to_a_middle_pipeline_stage_uses_model_wide_layer_numbers() -> None:
     layout = replace(LAYOUT, first_layer=5, layers_after=1)
     table = GrantTable(layout)
     grant = grant_of()
@@ -446,7 +448,7 @@ def test_sliding_window_layer_accepts_the_writes_of_each_prefill_chunk() -> None
     ],
     ids=["id in use", "cached too many", "cached negative", "few blocks", "twice", "too high", "negative", "another's"],
 )
-def test_grant_with_a_duplicate_id_invalid_blocks_or_an_invalid_cached_token_count_is_refused(grant: Grant) -> None:
+def test_incoming_transfer_with_a_duplicate_id_or_invalid_parameters_is_refused(grant: Grant) -> None:
     it = Opened()
     with pytest.raises(InternalError):
         it.table.open(grant, OwnerId("other"), 100.0)
@@ -454,14 +456,14 @@ def test_grant_with_a_duplicate_id_invalid_blocks_or_an_invalid_cached_token_cou
     assert len(it.table) == 1
 
 
-def test_cached_blocks_are_shared_between_grants() -> None:
+def test_two_incoming_transfers_may_share_cached_prefix_blocks() -> None:
     it = Opened()
     it.table.open(grant_of(2, blocks=(5, 3, 4)), OwnerId("other"), 50.0)
     it.table.check_invariants()
     assert it.table.next_deadline() == 50.0
 
 
-def test_deadline_of_an_ended_grant_does_not_affect_the_expiry_of_other_grants() -> None:
+def test_deadline_of_a_finished_receive_does_not_expire_other_receives() -> None:
     it = Opened(deadline=10.0)
     other = grant_of(2, blocks=(5, 3, 4))
     it.table.open(other, OwnerId("other"), 20.0)
@@ -476,7 +478,7 @@ def test_deadline_of_an_ended_grant_does_not_affect_the_expiry_of_other_grants()
     assert len(it.table.expire(30.0)) == 2
 
 
-def test_state_of_ended_grants_is_bounded() -> None:
+def test_bookkeeping_for_ended_incoming_transfers_does_not_grow_without_bound() -> None:
     table = GrantTable(LAYOUT)
     for number in range(1000):
         table.open(grant_of(number), OWNER, 1e6)
@@ -485,7 +487,7 @@ def test_state_of_ended_grants_is_bounded() -> None:
         table.check_invariants()
 
 
-def test_transition_table_covers_every_grant_state_and_event() -> None:
+def test_transition_table_covers_every_state_and_event_of_an_incoming_transfer() -> None:
     assert {state for state, _ in TRANSITIONS} == set(GrantState) - {GrantState.GONE}
     assert {event for _, event in TRANSITIONS} == set(GrantEvent)
     assert set(TRANSITIONS.values()) == set(GrantState)

@@ -15,7 +15,7 @@ from tests.transfer.layouts import cells, spans
 
 
 @given(st.lists(spans(4, 30), max_size=40))
-def test_duplicate_pages_are_refused(offered: list[PagesReady]) -> None:
+def test_kv_pages_reported_twice_in_one_transfer_are_refused(offered: list[PagesReady]) -> None:
     coverage = Coverage(4)
     taken = set[tuple[int, int]]()
     for span in offered:

@@ -108,7 +108,7 @@ def test_incremental_checksums_read_only_finished_tokens(pair, data):
 
 
 @pytest.mark.parametrize("corrupt_chunk", [None, 0, 1, 3])
-def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk):
+def test_store_verifies_the_checksums_of_kv_that_arrives_in_chunks(corrupt_chunk):
     layout = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=256, order=CROSS_LAYER)
     settled = queue.SimpleQueue()
     sent = np.random.default_rng(0).integers(1, 256, (4, layout.pool_bytes // 4), np.uint8)

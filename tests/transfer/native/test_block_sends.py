@@ -156,7 +156,7 @@ def test_abort_during_the_final_checksum_step_fails_sender_and_receiver(rig, pol
 
 
 @pytest.mark.parametrize("order", [LAYOUT.order, CROSS_LAYER, FUSED])
-def test_write_window_accepts_exactly_the_uncached_blocks_of_its_grant(rig, order):
+def test_sender_may_write_exactly_the_destination_blocks_that_the_receiver_has_not_cached(rig, order):
     layout = replace(LAYOUT, order=order)
     source = rig.source(POLICIES[Path.SHM], layout)
     target = rig.target(layout)
@@ -171,7 +171,7 @@ def test_write_window_accepts_exactly_the_uncached_blocks_of_its_grant(rig, orde
 
 
 @pytest.mark.parametrize("table", [(0,), (0, -1), (0, LAYOUT.blocks), (0, 1 << 64), (0, 1.0), (0, None), "ab"])
-def test_send_with_an_invalid_block_table_is_not_started_and_the_grant_stays_usable(rig, table):
+def test_send_with_an_invalid_block_table_is_not_started_and_a_valid_retry_succeeds(rig, table):
     source = rig.source(POLICIES[Path.SHM])
     target = rig.target()
     grant = target.gate.open(2 * SIZE)

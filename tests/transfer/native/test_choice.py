@@ -33,7 +33,7 @@ def test_kvferry_native_environment_variable_accepts_ordinary_spellings(text, ex
 
 
 @pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", False), (" ", False)])
-def test_require_core_variable_accepts_ordinary_spellings(text, expected):
+def test_environment_variable_that_requires_the_native_library_accepts_common_boolean_spellings(text, expected):
     assert native_required({"KVFERRY_REQUIRE_CORE": text}) is expected
 
 
@@ -54,7 +54,7 @@ def test_disabling_native_selects_the_fallback(text):
     assert result.stdout.splitlines() == [FALLBACK, "python twin (KVFERRY_NATIVE=off)"], result.stderr
 
 
-def test_python_fallback_is_allowed_if_the_require_core_variable_is_zero():
+def test_python_fallback_is_used_if_the_native_extension_is_missing_and_explicitly_not_required():
     result = import_native(hide_core=True, KVFERRY_REQUIRE_CORE="0")
     assert "python twin (the native core cannot be loaded: " in result.stdout, result.stderr
 

@@ -98,7 +98,7 @@ class TestCancel:
             assert not (pair.target.memory[:first] == 0xBB).any()
 
     @pytest.mark.usefixtures("long_reconnect_timeout")
-    def test_write_cancelled_midway_is_not_reported_as_arrived_with_source_bytes_changed_after_the_cancel(
+    def test_reusing_the_source_buffer_of_a_cancelled_write_never_corrupts_data_reported_as_arrived(
         self, make_pair: MakePair
     ) -> None:
         pair = make_pair(64 * MIB)
@@ -172,7 +172,7 @@ class TestCancel:
 
 
 @pytest.mark.parametrize("path", ["shm"])
-def test_batch_larger_than_the_ring_wakes_the_polling_thread(pair: Pair) -> None:
+def test_write_batch_too_large_for_the_command_queue_wakes_the_polling_thread_to_submit_the_rest(pair: Pair) -> None:
     """The polling thread must submit the slices that did not fit."""
     pair.target.open(1)
     pages = 100_000  # Each takes 24 bytes of a 1 MiB ring.
@@ -200,7 +200,7 @@ class TestDeadline:
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10], seconds=-1) in (Status.DEADLINE, Status.OK)
         assert pair.move(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
 
-    def test_infinite_deadline_is_accepted(self, pair: Pair) -> None:
+    def test_write_with_an_infinite_timeout_succeeds(self, pair: Pair) -> None:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8], seconds=float("inf")) is Status.OK
 
@@ -235,7 +235,7 @@ Sides = tuple[Side, Side, list[int], list[int], list[int]]
 
 
 @pytest.mark.parametrize(("implementations", "path"), [((CORE, CORE), "shm")])
-def test_write_without_a_deadline_ends_if_the_socket_outlives_its_target(sides: Sides) -> None:
+def test_write_without_a_deadline_fails_if_the_peer_dies_but_its_socket_stays_open(sides: Sides) -> None:
     initiator, target, near, far, ring = sides  # This process keeps ``far`` open, as a child of the target would.
     child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
     pair = Pair("shm", initiator, target)
@@ -275,7 +275,9 @@ class TestPeersOfTheirOwn:
         pair.link.end()
         child.close()
 
-    def test_deadline_holds_while_the_target_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+    def test_write_times_out_at_its_deadline_while_the_receiving_process_is_suspended(
+        self, target_child: tuple[Pair, Child]
+    ) -> None:
         pair, child = target_child
         pair.mends = pair.path == "tcp"
         pair.initiator.memory[:] = 0xAA
@@ -297,7 +299,9 @@ class TestPeersOfTheirOwn:
         if pair.path == "tcp":
             assert not (pair.target.memory[:first] == 0xBB).any()
 
-    def test_only_shared_memory_reads_succeed_while_the_target_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+    def test_read_from_a_suspended_process_succeeds_over_shared_memory_but_times_out_over_tcp(
+        self, target_child: tuple[Pair, Child]
+    ) -> None:
         """Shared-memory reads do not need the target to run, whereas TCP reads hit their deadline."""
         pair, child = target_child
         fill(pair.target.memory, 5)
@@ -349,7 +353,7 @@ class TestPeersOfTheirOwn:
         assert [pair.move(Verb.READ, [0], [0], [size]) for size in (4096, 8 * MIB)] == [Status.PEER_LOST, Status.PEER_LOST]
         pair.link.end()
 
-    def test_initiator_killed_during_a_batch_fails_only_the_windows_it_wrote(
+    def test_sender_killed_mid_write_fails_only_the_incoming_transfer_that_it_was_writing(
         self, sides: Sides, implementations: tuple[str, str], path: str
     ) -> None:
         initiator, target, near, far, ring = sides
@@ -398,7 +402,7 @@ class TestEnds:
         assert pair.target.endpoint.close_window(1) is True, "its window was open still"
         assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.PEER_LOST
 
-    def test_acknowledged_write_counts_although_its_initiator_closes_at_once(self, pair: Pair) -> None:
+    def test_receiver_reports_an_acknowledged_write_even_if_the_sender_disconnects_right_after(self, pair: Pair) -> None:
         pair.target.open(1)
         for _ in range(20):
             assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
@@ -439,7 +443,7 @@ class TestEnds:
             with near, far, pytest.raises(ValueError, match=r"."):
                 pair.target.endpoint.serve_tcp(pair.served, far.fileno())
 
-    def test_closed_endpoint_fails_new_batches(self, make_pair: MakePair) -> None:
+    def test_transfer_submitted_after_its_endpoint_is_closed_fails_with_peer_lost(self, make_pair: MakePair) -> None:
         pair = make_pair()
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK

@@ -23,7 +23,7 @@ def draw_ranges(rng):
     return [np.array(each, np.uint64) for each in (offsets, lengths, ends)]
 
 
-def test_core_checksums_stay_correct_when_background_hashers_are_finished_early_or_dropped():
+def test_native_core_checksums_stay_correct_when_background_hashing_is_taken_over_or_abandoned():
     rng = random.Random(0)
     pending = []
     with closing(core.HashWorkers(MEMORY)) as workers, closing(core.HashWorkers(MEMORY)) as others:
@@ -38,7 +38,7 @@ def test_core_checksums_stay_correct_when_background_hashers_are_finished_early_
                     assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
 
 
-def test_core_hash_workers_read_only_the_requested_bytes_and_nothing_after_close():
+def test_native_core_checksum_threads_read_only_the_requested_bytes_and_stop_reading_when_closed():
     memory = MEMORY.copy()
     ranges = [np.array([each], np.uint64) for each in (0, len(MEMORY), 1)]
     memory[1 << 20 :], hasher, workers = 0, core.Hasher(*ranges), core.HashWorkers(memory)
@@ -54,13 +54,13 @@ def test_core_hash_workers_read_only_the_requested_bytes_and_nothing_after_close
     assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
 
 
-def test_core_hash_workers_refuse_ranges_outside_their_memory():
+def test_native_core_hash_threads_refuse_byte_ranges_outside_their_buffer():
     hasher = core.Hasher(*(np.array([each], np.uint64) for each in (1, len(MEMORY), 1)))
     with closing(core.HashWorkers(MEMORY)) as workers, pytest.raises(ValueError, match="within the buffer"):
         workers.start(hasher, 1, 1)
 
 
-def test_native_core_checksums_each_block_over_the_same_list_of_byte_ranges():
+def test_native_core_checksum_of_a_block_equals_the_xxh3_of_its_concatenated_byte_ranges():
     rng = random.Random(0)
     with closing(core.HashWorkers(MEMORY)) as workers:
         for _ in range(30):

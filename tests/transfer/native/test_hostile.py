@@ -116,7 +116,9 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG.keys())
-def test_inconsistent_write_changes_nothing_outside_its_window(side: Side, make_raw: MakeRaw, wrong: dict[str, Any]) -> None:
+def test_malformed_write_changes_no_memory_outside_the_range_that_the_peer_may_write(
+    side: Side, make_raw: MakeRaw, wrong: dict[str, Any]
+) -> None:
     raw = make_raw()
     honest = make_raw()
     before = outside(side)
@@ -140,7 +142,7 @@ def test_oversized_control_message_ends_the_link(side: Side, raw: RawInitiator, 
     ended(side, raw)
 
 
-def test_slices_that_disagree_on_their_batchs_slice_count_end_the_link(side: Side, raw: RawInitiator) -> None:
+def test_receiver_disconnects_if_the_parts_of_one_write_declare_different_part_counts(side: Side, raw: RawInitiator) -> None:
     raw.write(1, [(0, INSIDE[0], 10)], slice=0, slices=3)
     assert raw.answer()[1] == Status.OK
     raw.write(1, [(0, INSIDE[0], 10)], slice=1, slices=4)
@@ -149,7 +151,7 @@ def test_slices_that_disagree_on_their_batchs_slice_count_end_the_link(side: Sid
     assert not any(event.kind == EventKind.ARRIVED for event in side.seen)
 
 
-def test_duplicate_slice_of_a_write_batch_counts_once_toward_its_completion(side: Side, raw: RawInitiator) -> None:
+def test_part_of_a_write_that_arrives_twice_counts_only_once_toward_completion(side: Side, raw: RawInitiator) -> None:
     for number in (0, 0, 0, 1):
         assert not any(event.kind == EventKind.ARRIVED for event in side.look())
         raw.write(1, [(0, INSIDE[0] + number, 1)], slice=number, slices=2)
@@ -182,7 +184,7 @@ def test_late_bytes_on_a_failed_stream_do_not_overwrite_the_retransmitted_data(s
 
 
 @pytest.mark.parametrize("path", ["tcp"])
-def test_late_slice_of_an_old_batch_does_not_complete_a_new_batch_that_reuses_its_id(side: Side, make_raw: MakeRaw) -> None:
+def test_late_data_of_an_old_write_batch_does_not_complete_a_new_batch_with_the_same_id(side: Side, make_raw: MakeRaw) -> None:
     """Slice 1,000 is still arriving when its batch is evicted and a two-slice batch reuses the op."""
     raw = make_raw()
     honest = make_raw()
@@ -219,7 +221,7 @@ def test_overflowing_extents_are_refused(side: Side, raw: RawInitiator) -> None:
     np.testing.assert_array_equal(side.memory, before)
 
 
-def test_rest_of_a_partly_received_write_is_discarded_once_its_write_window_closes(
+def test_rest_of_a_partly_received_write_is_discarded_once_the_senders_write_access_is_revoked(
     side: Side, path: str, make_raw: MakeRaw
 ) -> None:
     """The window quiesces within about a second, even if the rest of the payload never arrives."""
@@ -396,7 +398,9 @@ class TestRings:
         raw.say(command(kind, first=72, op=1, slices=1))
         ended(side, raw)
 
-    def test_write_from_an_unshared_region_changes_nothing(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_write_whose_source_memory_the_peer_has_not_shared_leaves_the_destination_unchanged(
+        self, side: Side, make_raw: MakeRaw
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         before = side.memory.copy()
@@ -406,7 +410,9 @@ class TestRings:
         still_works(side, honest)
 
     @pytest.mark.parametrize("offset", [(1 << 20) - 7, 1 << 20, 1 << 63, (1 << 64) - 8])
-    def test_write_from_outside_a_shared_region_changes_nothing(self, side: Side, make_raw: MakeRaw, offset: int) -> None:
+    def test_write_whose_source_offset_is_out_of_bounds_leaves_the_receivers_memory_unchanged(
+        self, side: Side, make_raw: MakeRaw, offset: int
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         before = side.memory.copy()
@@ -439,7 +445,7 @@ class TestRings:
                 until(lambda: struct.unpack_from("<Q", raw.ring, 128)[0] == raw.head or bool(side.look()), "they are taken")
         still_works(side, honest)
 
-    def test_unsealed_source_file_is_refused(self, side: Side, make_raw: MakeRaw) -> None:
+    def test_shm_link_refuses_a_peer_memfd_that_is_not_sealed_against_truncation(self, side: Side, make_raw: MakeRaw) -> None:
         """An unsealed file is either rejected or safe to truncate."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
@@ -476,7 +482,7 @@ class TestRings:
         assert side.wait(EventKind.PEER_LOST, link=raw.served).window == 1
         still_works(side, honest)
 
-    def test_cancelling_a_batch_does_not_cancel_another_that_shares_its_cancellation_slot(
+    def test_cancelling_a_write_does_not_cancel_another_whose_id_collides_in_the_cancellation_table(
         self, side: Side, make_raw: MakeRaw
     ) -> None:
         raw = make_raw()
@@ -489,7 +495,9 @@ class TestRings:
         assert sum(event.kind == EventKind.ARRIVED for event in side.seen) == 2
 
     @pytest.mark.parametrize("seed", range(30))
-    def test_random_ring_entries_end_only_their_own_link(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
+    def test_garbage_in_a_shared_memory_ring_closes_only_that_peers_connection(
+        self, side: Side, make_raw: MakeRaw, seed: int
+    ) -> None:
         raw = make_raw()
         honest = make_raw()
         before = outside(side)
@@ -591,7 +599,9 @@ class TestTargets:
         ("at", "value"), [(256, 5000), (256, 1 << 63), (256, (1 << 64) - 1), (128, 1 << 40), (128, (1 << 64) - 72)]
     )
     @pytest.mark.parametrize("path", ["shm"])
-    def test_invalid_ring_positions_fail_the_batch(self, victim: tuple[Pair, socket.socket, int], at: int, value: int) -> None:
+    def test_transfer_fails_if_the_peer_corrupts_the_indices_of_the_shared_ring_buffer(
+        self, victim: tuple[Pair, socket.socket, int], at: int, value: int
+    ) -> None:
         pair, _, ring = victim
         fill(pair.initiator.memory, 1)
         before = pair.initiator.memory.copy()
@@ -611,7 +621,7 @@ class TestTargets:
         assert pair.wait(1)[0] in (Status.MALFORMED, Status.PEER_LOST, Status.DEADLINE)
 
     @pytest.mark.parametrize("path", ["shm"])
-    def test_truncated_target_file_fails_the_read_without_a_crash(
+    def test_read_from_a_peers_truncated_shared_memory_file_fails_without_a_crash(
         self, victim: tuple[Pair, socket.socket, int], side: Side
     ) -> None:
         """File regions are read with system calls, so truncation causes SOURCE_LOST instead of SIGBUS."""

@@ -80,7 +80,7 @@ class TestMoves:
     ) -> None:
         check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
-    def test_strided_batch_copies_its_extents_at_each_base_offset(self, filled: Pair, verb: Verb) -> None:
+    def test_strided_transfer_copies_the_same_pattern_of_byte_ranges_at_each_base_offset(self, filled: Pair, verb: Verb) -> None:
         near = [100, 5000, 70_000]
         far = [40_000, 0, 90_000]
         rows = [(n + 10, f + 900, 300) for n, f in zip(near, far, strict=True)] + [

@@ -70,7 +70,7 @@ def connect(tmp_path):
         yield lambda on_device: Rig(tmp_path, stack, on_device=on_device)
 
 
-def test_core_posts_every_page_and_reports_its_arrival(connect):
+def test_native_core_rdma_write_posts_all_its_bytes_and_the_receiver_reports_their_arrival(connect):
     rig = connect(on_device=False)
     for window in range(1, 4):
         rig.open_window(window)
@@ -81,7 +81,7 @@ def test_core_posts_every_page_and_reports_its_arrival(connect):
     assert rig.provider.posted_bytes == 48 << 20
 
 
-def test_core_waits_for_free_memory_windows_and_a_frozen_peer_cannot_take_them_all(connect):
+def test_transfers_wait_for_free_rdma_memory_windows_and_a_stalled_peer_cannot_take_them_all_in_the_native_core(connect):
     rig = connect(on_device=False)
     pages = np.arange(256, dtype=np.uint64) * 4096
     windows = itertools.count(1)
@@ -105,7 +105,7 @@ def test_core_waits_for_free_memory_windows_and_a_frozen_peer_cannot_take_them_a
     assert core.NoopPair.count_windows() == 0
 
 
-def test_window_on_device_memory_quiesces_only_once_the_sender_has_released_it(connect):
+def test_revoking_write_access_to_gpu_memory_completes_only_after_the_sender_acknowledges_it(connect):
     rig = connect(on_device=True)
     rig.open_window(1)
     assert rig.write(1, LAYERS[:-1]) == (Status.OK, 31 << 19)
@@ -139,7 +139,7 @@ def test_tcp_link_cannot_write_device_memory(connect):
 
 
 @pytest.mark.parametrize("num_rails", [1, 2, 3])
-def test_core_reports_completion_and_arrival_of_interleaved_batches_of_any_size(connect, num_rails):
+def test_concurrent_writes_of_any_size_are_reported_complete_to_both_sender_and_receiver_in_the_native_core(connect, num_rails):
     rig = connect(on_device=False)
     rng = random.Random(num_rails)
     windows = itertools.count(1)
@@ -162,7 +162,7 @@ def test_core_reports_completion_and_arrival_of_interleaved_batches_of_any_size(
         assert all(map(rig.target.close_window, sizes))
 
 
-def test_core_reports_arrival_promptly_if_the_last_slices_of_a_batch_all_take_another_rail(connect):
+def test_receiver_is_notified_promptly_if_a_batch_starts_on_one_rdma_connection_and_ends_on_another_in_the_native_core(connect):
     """The first slice is large, so the two small ones after it take the other rail. An unwoken rail sleeps 0.25 s."""
     rig = connect(on_device=False)
     num_late = 0

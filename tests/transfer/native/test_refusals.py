@@ -124,7 +124,9 @@ class TestTarget:
 
     @pytest.mark.parametrize(("offset", "length"), [(SIZE - 9, 10), (SIZE, 1), (1 << 63, 8), ((1 << 64) - 9, 8)])
     @pytest.mark.parametrize("verb", Verb)
-    def test_remote_extent_out_of_range_is_refused(self, pair: Pair, verb: Verb, offset: int, length: int) -> None:
+    def test_access_to_an_out_of_bounds_remote_byte_range_is_refused(
+        self, pair: Pair, verb: Verb, offset: int, length: int
+    ) -> None:
         pair.target.open(1)
         self.refused(pair, OUTSIDE, verb, [0, 16], [0, offset], [8, length])
 
@@ -133,7 +135,7 @@ class TestTarget:
         pair.target.open(1)
         self.refused(pair, {Status.NOT_REGISTERED}, verb, [0], [0], [8], remote_region=5)
 
-    def test_write_to_a_region_other_than_that_of_the_window_is_refused(self, pair: Pair) -> None:
+    def test_write_is_refused_if_its_permission_is_for_another_memory_region(self, pair: Pair) -> None:
         other = np.zeros(SIZE, dtype=np.uint8)
         region = pair.target.endpoint.register(other)
         pair.target.open(1)
@@ -145,7 +147,7 @@ class TestTarget:
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], window=2)
 
     @pytest.mark.parametrize("epoch", [EPOCH - 1, EPOCH + 1, 0])
-    def test_write_whose_epoch_differs_from_that_of_its_write_window_is_refused(self, pair: Pair, epoch: int) -> None:
+    def test_write_with_the_wrong_generation_number_for_its_destination_is_refused_as_stale(self, pair: Pair, epoch: int) -> None:
         pair.target.open(1)
         self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], epoch=epoch)
 
@@ -185,7 +187,7 @@ class TestTarget:
         offsets, lengths = (list(column) for column in zip(*extents, strict=True))
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0] * len(offsets), offsets, lengths)
 
-    def test_write_into_a_gap_between_the_pages_of_a_write_window_is_refused(self, pair: Pair) -> None:
+    def test_write_into_a_gap_between_writable_pages_is_refused(self, pair: Pair) -> None:
         """The window covers every other 4 KiB page, which the core stores as a bitmap instead of a sorted list."""
         pair.target.open(1, *((page * 4096, 4096) for page in range(0, 64, 2)))
         fill(pair.initiator.memory, 1)
@@ -197,7 +199,7 @@ class TestTarget:
             assert pair.move(Verb.WRITE, [0], [offset], [2]) is Status.OUTSIDE_WINDOW
             np.testing.assert_array_equal(pair.target.memory, before)
 
-    def test_one_write_may_span_adjacent_and_overlapping_ranges_of_a_write_window(self, pair: Pair) -> None:
+    def test_one_write_may_span_several_writable_ranges_that_touch_or_overlap(self, pair: Pair) -> None:
         pair.target.open(1, (2000, 1000), (1000, 1000), (1500, 700))
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0], [1000], [2000]) is Status.OK
@@ -266,7 +268,7 @@ class TestBounds:
 
 
 class TestWindows:
-    def test_opening_a_write_window_fails_for_out_of_range_extents_a_duplicate_id_or_an_unknown_region(self, side: Side) -> None:
+    def test_opening_memory_to_peer_writes_fails_for_a_bad_range_a_duplicate_id_or_an_unknown_region(self, side: Side) -> None:
         endpoint = side.endpoint
         for extents in ([(SIZE, 1)], [(0, SIZE + 1)], [(0, 10), ((1 << 64) - 1, 2)]):
             with pytest.raises(ValueError, match=r"."):
@@ -285,7 +287,7 @@ class TestWindows:
             endpoint.close_window(1)
         side.open(1)
 
-    def test_write_window_over_a_few_distant_pages_uses_little_memory(self, module: Any) -> None:
+    def test_allowing_a_peer_to_write_widely_scattered_pages_uses_little_memory(self, module: Any) -> None:
         """One page is partly filled, which shrinks the common granule to a single token's row."""
         size = 64 << 30
         count = 400

@@ -19,7 +19,7 @@ def implementations(request):
 
 
 @pytest.mark.parametrize("unit", [3, 256], ids=["runs", "bitmap"])
-def test_strided_write_window_accepts_only_writes_that_lie_within_its_pages(make_pair, unit):
+def test_peer_allowed_to_write_strided_pages_cannot_write_outside_them(make_pair, unit):
     pair = make_pair(1 << 16)
     for window, pages in enumerate([(0, 3), (1, 2), (2, 3, 5), (0, 1, 2, 3)], 1):
         extents = words(*pages) * unit, words(*[unit] * len(pages))
@@ -44,7 +44,7 @@ def test_strided_write_is_rejected_if_and_only_if_its_destination_ranges_overlap
         assert status is (Status.OK if len(written) == 8 else Status.OVERLAP)
 
 
-def test_small_write_does_not_overtake_an_earlier_large_write_to_the_same_write_window(make_pair):
+def test_small_write_does_not_overtake_an_earlier_large_write_of_the_same_transfer(make_pair):
     pair = make_pair(32 << 20, streams=1, serve=False, copy_threads=1)
     pair.target.open(1)
     for tag, start, length in ((b"a" * 16, 0, 30 << 20), (b"b" * 16, 30 << 20, 2 << 20)):
@@ -56,7 +56,9 @@ def test_small_write_does_not_overtake_an_earlier_large_write_to_the_same_write_
 
 @pytest.mark.skipif(not hasattr(core, "plan_key_ranges"), reason="the core has no RDMA support")
 @pytest.mark.parametrize(("num_blocks", "num_granted"), [(8, 8), (1000, 2), (1000, 20), (180_000, 300), (400_000, 50)])
-def test_core_memory_windows_cover_the_same_bytes_for_strided_and_explicitly_listed_pages(num_blocks, num_granted):
+def test_rdma_memory_windows_cover_the_same_bytes_whether_pages_are_given_by_stride_or_as_a_list_in_the_native_core(
+    num_blocks, num_granted
+):
     offsets = words(*Random(0).sample(range(num_blocks), num_granted)) * 8192
     stride = num_blocks * 8192
     pages = np.add.outer(words(*range(80)) * stride, offsets).ravel()

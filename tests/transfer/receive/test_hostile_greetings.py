@@ -88,7 +88,7 @@ def test_random_bytes_from_a_peer_change_no_memory_and_the_receiver_keeps_servin
     works(target, path)
 
 
-def test_handshake_must_match_the_kind_of_its_socket(target: Target) -> None:
+def test_shared_memory_handshake_is_refused_on_a_tcp_socket_and_vice_versa(target: Target) -> None:
     with Writer(target, Path.SHM) as writer:
         writer.say(fds=[])
         assert "0 descriptors" in refused(writer).why
@@ -142,7 +142,7 @@ def test_peer_without_checksums_is_refused_under_full_verification(tmp_path: Fil
 
 
 @PATHS
-def test_peer_without_checksums_is_logged_under_sampled_verification(
+def test_receiver_that_spot_checks_transfers_logs_a_peer_without_checksum_support(
     tmp_path: FilePath, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with closing(Target.make(tmp_path, verify=Verify.SAMPLED)) as target, Writer(target, path) as writer:
@@ -206,7 +206,7 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("name", UNFIT)
-def test_invalid_descriptors_are_refused_and_closed(target: Target, name: str) -> None:
+def test_invalid_file_descriptors_in_a_shared_memory_handshake_are_refused_and_closed(target: Target, name: str) -> None:
     place, make = UNFIT[name]
     with Writer(target, Path.SHM) as writer, ExitStack() as stack:
         passed = [*writer.ring, writer.arena.fd]
@@ -244,7 +244,7 @@ def file_on(directory: str) -> int:
     ],
     ids=["sealed", "unsealed", "tmpfs", "disk"],
 )
-def test_shared_memory_write_works_with_any_kind_of_source_file(target: Target, make: Callable[[], int]) -> None:
+def test_shared_memory_write_works_from_a_memfd_a_tmpfs_file_or_a_disk_file(target: Target, make: Callable[[], int]) -> None:
     with Writer(target, Path.SHM) as writer:
         fd = make()
         os.pwrite(fd, writer.arena.bytes.tobytes(), 0)
@@ -256,7 +256,7 @@ def test_shared_memory_write_works_with_any_kind_of_source_file(target: Target, 
         assert np.array_equal(landed(target, grant), writer.arena.bytes[: LAYOUT.block_bytes])
 
 
-def test_file_truncated_after_it_was_passed_fails_only_its_write(target: Target) -> None:
+def test_sender_that_truncates_its_shared_memory_fails_its_write_without_harming_the_receiver(target: Target) -> None:
     """A mapping of it would kill us with SIGBUS."""
     with Writer(target, Path.SHM) as writer:
         cut = memfd(LAYOUT.pool_bytes)
@@ -291,7 +291,7 @@ def test_shm_write_is_refused_if_the_sender_passed_a_write_only_file_descriptor(
 # Streams
 
 
-def test_link_accepts_only_streams_with_its_token_from_its_peer(target: Target) -> None:
+def test_second_tcp_connection_can_join_a_link_by_presenting_the_links_session_token(target: Target) -> None:
     with Writer(target, Path.TCP).greet() as writer:
         link = writer.link
         other = Writer(target, Path.TCP)

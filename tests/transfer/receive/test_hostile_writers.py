@@ -56,7 +56,9 @@ BAD_SPANS = {
 
 @PATHS
 @pytest.mark.parametrize("name", BAD_SPANS)
-def test_pages_with_an_invalid_tag_fail_their_grant_and_spare_the_link(target: Target, path: Path, name: str) -> None:
+def test_write_with_an_invalid_layer_or_token_range_fails_its_transfer_but_keeps_the_connection_usable(
+    target: Target, path: Path, name: str
+) -> None:
     grant = target.gate.open(TOKENS, CACHED)
     other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
@@ -70,7 +72,7 @@ def test_pages_with_an_invalid_tag_fail_their_grant_and_spare_the_link(target: T
 
 
 @PATHS
-def test_duplicate_or_partial_pages_fail_their_grant(target: Target, path: Path) -> None:
+def test_incoming_transfer_fails_if_a_page_is_written_twice_or_only_in_part(target: Target, path: Path) -> None:
     twice = target.gate.open(32)
     less = target.gate.open(32)
     with Writer(target, path).greet() as writer:
@@ -83,7 +85,7 @@ def test_duplicate_or_partial_pages_fail_their_grant(target: Target, path: Path)
 
 
 @PATHS
-def test_write_outside_the_grant_changes_nothing(target: Target, path: Path) -> None:
+def test_peer_write_outside_the_blocks_reserved_for_its_transfer_changes_no_memory(target: Target, path: Path) -> None:
     """One byte beyond, before, between; another grant's; cached tokens'; outside of the pool."""
     before = target.arena.bytes.copy()
     grant = target.gate.open(TOKENS, CACHED)
@@ -112,7 +114,7 @@ def test_write_outside_the_grant_changes_nothing(target: Target, path: Path) -> 
 
 
 @PATHS
-def test_unknown_grants_and_other_epochs_are_refused(target: Target, path: Path) -> None:
+def test_write_with_an_unknown_transfer_id_or_wrong_epoch_is_refused_and_changes_no_memory(target: Target, path: Path) -> None:
     before = target.arena.bytes.copy()
     grant = target.gate.open(16)
     with Writer(target, path).greet() as writer:
@@ -126,7 +128,7 @@ def test_unknown_grants_and_other_epochs_are_refused(target: Target, path: Path)
 
 
 @PATHS
-def test_pages_of_a_complete_grant_cannot_change(target: Target, path: Path) -> None:
+def test_sender_cannot_overwrite_pages_after_their_transfer_has_completed(target: Target, path: Path) -> None:
     grant = target.gate.open(16)
     with Writer(target, path).greet() as writer:
         assert writer.write(grant, WHOLE) is Status.OK
@@ -138,7 +140,7 @@ def test_pages_of_a_complete_grant_cannot_change(target: Target, path: Path) -> 
 
 
 @pytest.mark.parametrize("end", ["close", "stall"])
-def test_stalled_payload_holds_its_blocks_until_its_window_has_quiesced(target: Target, end: str) -> None:
+def test_cancelling_a_stalled_write_frees_its_blocks_and_late_bytes_do_not_overwrite_them(target: Target, end: str) -> None:
     """Its grant is taken back; a peer that does not even leave then costs its stream soon. What comes after lands nowhere."""
     grant = target.gate.open(16)
     with Writer(target, Path.TCP).greet() as writer:
@@ -164,7 +166,7 @@ def test_stalled_payload_holds_its_blocks_until_its_window_has_quiesced(target: 
 
 
 @pytest.mark.parametrize("stop", ["within a payload", "within a head", "between writes"])
-def test_a_writer_that_is_gone_fails_the_grants_it_wrote_to(target: Target, stop: str) -> None:
+def test_sender_disconnect_fails_only_the_transfers_that_it_had_begun_to_write(target: Target, stop: str) -> None:
     grant = target.gate.open(32)
     untouched = target.gate.open(32)
     with Writer(target, Path.TCP).greet() as writer:
@@ -182,7 +184,7 @@ def test_a_writer_that_is_gone_fails_the_grants_it_wrote_to(target: Target, stop
 
 @PATHS
 @pytest.mark.parametrize("says_goodbye", [True, False])
-def test_fully_written_grant_stays_usable_after_its_sender_disconnects(target: Target, path: Path, says_goodbye: bool) -> None:
+def test_fully_received_blocks_stay_usable_after_their_sender_disconnects(target: Target, path: Path, says_goodbye: bool) -> None:
     grant = target.gate.open(16)
     other = target.gate.open(32)
     with Writer(target, path).greet() as writer:
@@ -203,7 +205,7 @@ def test_fully_written_grant_stays_usable_after_its_sender_disconnects(target: T
 
 
 @PATHS
-def test_abort_from_the_sender_fails_only_the_grant_that_it_names(target: Target, path: Path) -> None:
+def test_sender_aborting_one_transfer_does_not_fail_its_other_transfers(target: Target, path: Path) -> None:
     grant = target.gate.open(32)
     other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
@@ -243,7 +245,7 @@ def test_invalid_control_message_ends_its_link(target: Target, path: Path, data:
 
 
 @PATHS
-def test_closing_receiver_ends_its_links_and_reports_the_outcome_of_its_grants(target: Target, path: Path) -> None:
+def test_closing_the_receiver_disconnects_senders_and_fails_unfinished_transfers(target: Target, path: Path) -> None:
     grant = target.gate.open(32)
     with Writer(target, path).greet() as writer, Writer(target, path) as silent:
         assert writer.write(grant, WHOLE) is Status.OK

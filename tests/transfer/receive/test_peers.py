@@ -60,7 +60,7 @@ def test_link_that_ends_before_it_is_registered_leaves_no_peer_entry() -> None:
     assert (len(peers), peers.find(5)) == (0, None)
 
 
-def test_broken_rail_is_closed_before_its_replacement_is_created(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_rdma_connection_is_closed_before_its_replacement_is_created(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[str] = []
     alive: list[int] = []
 

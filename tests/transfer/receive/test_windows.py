@@ -16,7 +16,7 @@ from tests.transfer.layouts import byte_offsets, sides
 
 
 @given(made=sides(1), data=st.data())
-def test_write_window_covers_exactly_the_bytes_of_the_uncached_blocks(made, data):
+def test_receiver_lets_the_sender_write_exactly_the_bytes_of_the_uncached_blocks(made, data):
     layout = replace(made[0][0].layout, windows=())
     blocks = made[0][0].blocks
     tokens = len(blocks) * layout.block_tokens
@@ -61,6 +61,6 @@ def test_write_events_for_adjacent_tokens_and_layers_are_merged():
         write(0, 2, 4, 4)._replace(kind=EventKind.QUIET),
     ],
 )
-def test_write_events_that_do_not_form_one_contiguous_range_from_one_link_are_not_merged(second):
+def test_received_writes_are_not_merged_unless_they_are_contiguous_and_from_the_same_link(second):
     events = [write(0, 2, 0, 4), second]
     assert _merge_writes(events) == events

@@ -9,7 +9,7 @@ from kvferry.transfer.send.credit import Credit
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 60)), max_size=200))
-def test_bytes_in_flight_exceed_the_credit_limit_by_at_most_one_batch_and_freed_credit_wakes_all_waiters(
+def test_in_flight_byte_limit_blocks_senders_once_reached_and_wakes_them_all_when_there_is_room(
     steps: list[tuple[int, int]],
 ) -> None:
     """A step is one of four users, who takes or, holding something, gives it back."""

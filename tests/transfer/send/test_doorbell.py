@@ -70,7 +70,7 @@ def poke(fd: int, offset: int, value: int) -> None:
         memory[offset : offset + 8] = value.to_bytes(8, "little")
 
 
-def test_page_announcement_passes_through_the_doorbell_ring_unchanged(make: Make) -> None:
+def test_report_of_ready_kv_pages_passes_through_the_ring_buffer_unchanged(make: Make) -> None:
     ringing, draining, _ = make(4)
     assert ringing.ring(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST)
     assert list(announcements(draining.drain(0))) == [Announcement(2**64 - 1, 1, 2, 3, 2**32 - 1, Kind.LAST, 0)]
@@ -78,7 +78,7 @@ def test_page_announcement_passes_through_the_doorbell_ring_unchanged(make: Make
 
 
 @pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_producer_cannot_block_a_wake_up_of_the_consumer(name: str) -> None:
+def test_waking_the_consumer_does_not_hang_if_the_producer_has_filled_the_eventfd_and_made_it_blocking(name: str) -> None:
     """By making its event one that is waited for, and filling it."""
     code = (
         "import importlib, os, sys\n"
@@ -138,7 +138,7 @@ def test_doorbell_ring_delivers_all_records_in_order_from_a_producer_thread_to_a
     assert heard == list(range(count))
 
 
-def test_blocking_read_returns_on_a_record_a_wake_up_or_its_timeout(make: Make) -> None:
+def test_blocking_read_returns_when_a_notification_arrives_or_it_is_woken_or_times_out(make: Make) -> None:
     ringing, draining, _ = make(4)
     for act, expected in ((lambda: ring(ringing, 7), [7]), (draining.wake, [])):
         timer = threading.Timer(0.1, act)
@@ -214,7 +214,7 @@ def test_closing_leaks_no_descriptor(make: Make) -> None:
     assert len(list(Path("/proc/self/fd").iterdir())) <= before + opened  # what earlier tests left may be closed at any time
 
 
-def test_records_of_a_killed_producer_are_still_delivered(make: Make) -> None:
+def test_kv_ready_notifications_are_delivered_after_the_process_that_queued_them_is_killed(make: Make) -> None:
     _, draining, ring_fd = make(8)
     event_fd = os.eventfd(0)
     code = (

@@ -63,7 +63,9 @@ class Fluid:
 
 
 @given(chosen=st.lists(weights, min_size=2, max_size=8), random=st.randoms(use_true_random=False))
-def test_backlogged_namespace_is_never_a_frame_behind_its_share(chosen: list[float], random: Random) -> None:
+def test_backlogged_namespace_lags_its_fair_share_of_bytes_by_less_than_the_maximum_frame_size(
+    chosen: list[float], random: Random
+) -> None:
     by_name = dict(zip(NAMES, chosen, strict=False))
     senders = Senders(by_name)
     for _ in range(150):
@@ -78,7 +80,9 @@ def test_backlogged_namespace_is_never_a_frame_behind_its_share(chosen: list[flo
 
 @given(chosen=st.lists(weights, min_size=2, max_size=8), random=st.randoms(use_true_random=False))
 @settings(max_examples=30)
-def test_no_namespace_falls_two_frames_behind_its_ideal_share_as_others_come_and_go(chosen: list[float], random: Random) -> None:
+def test_each_tenant_gets_nearly_its_weighted_share_of_bandwidth_as_others_come_and_go(
+    chosen: list[float], random: Random
+) -> None:
     """So what idle ones leave goes to the others by their weights, and one with a frame at a time gets no more than its share."""
     by_name = dict(zip(NAMES, chosen, strict=False))
     senders = Senders(by_name)

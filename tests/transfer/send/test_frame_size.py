@@ -112,7 +112,7 @@ def test_handoff_does_not_wait_for_large_frames_of_lower_traffic_classes():
     ]
 
 
-def test_abort_cancels_large_frames_and_returns_their_credit():
+def test_abort_cancels_large_queued_writes_and_frees_their_in_flight_byte_budget():
     wire = Wire(34e9)
     handoff = wire.send()
     wire.run()
@@ -187,7 +187,7 @@ def test_frames_between_block_major_pools_are_contiguous_ranges_of_whole_blocks(
 
 
 @given(frame_bytes=st.integers(2, 80), cached=st.integers(0, 9), num_tokens=st.integers(1, 11))
-def test_block_major_frames_cover_each_layer_and_token_once(frame_bytes, cached, num_tokens):
+def test_splitting_block_major_kv_into_writes_covers_each_layer_and_token_exactly_once(frame_bytes, cached, num_tokens):
     layout = Layout(3, 2, 1, 1, DType.UINT8, block_tokens=4, blocks=5, order=CROSS_LAYER)
     frames = take_frames(layout, Grant(1, 1, "r", tuple(range(5)), cached + num_tokens, cached), frame_bytes)
     assert sorted(cell for frame in frames for cell in cells(frame)) == sorted(cells(PagesReady(0, 3, cached, num_tokens)))

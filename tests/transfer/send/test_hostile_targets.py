@@ -199,7 +199,7 @@ def files(*sizes: int) -> list[int]:
     ],
     ids=["too few", "one that is closed", "too many", "too small", "no file", "far too many"],
 )
-def test_unexpected_descriptors_are_refused_and_closed(
+def test_sender_refuses_and_closes_unexpected_file_descriptors_in_a_handshake_response(
     tmp_path: FilePath, regions: list[RegionInfo], make: Callable[[], list[int]]
 ) -> None:
     rig = Rig(tmp_path)

@@ -40,7 +40,7 @@ def test_urgent_traffic_classes_go_first_and_none_is_starved(
     assert tuple(sent[traffic] for traffic in TrafficClass) == frames
 
 
-def test_busy_link_has_one_frame_in_flight_for_each_lower_traffic_class() -> None:
+def test_saturated_link_still_allows_one_write_in_flight_for_each_lower_priority_traffic_class() -> None:
     """Reads that have it for themselves keep it busy too, and a hand-off that comes then goes past them."""
 
     def send_all() -> list[TrafficClass]:

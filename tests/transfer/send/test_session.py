@@ -123,7 +123,7 @@ def test_queued_frames_of_adjacent_layers_are_merged() -> None:
     assert not session.has_frames
 
 
-def test_page_range_beyond_the_queue_limit_is_accepted_only_into_an_empty_queue() -> None:
+def test_send_larger_than_the_queue_limit_is_accepted_only_if_the_queue_is_empty() -> None:
     huge = Layout(LAYERS, 1, 1, FRAME_BYTES // 4, DType.FLOAT32, block_tokens=4, blocks=1000)
     session = session_of(tokens=MAX_WAITING_FRAMES, layout=huge)
     assert session.ready(PagesReady(0, 1, 0, 1), 0.0)
@@ -177,7 +177,7 @@ def test_handoff_report_includes_the_reason_why_its_transport_is_slow() -> None:
     assert session_of(detail="pure-Python fallback").report().detail == "pure-Python fallback"
 
 
-def test_finishing_twice_is_an_internal_error_and_changes_nothing() -> None:
+def test_finishing_a_transfer_twice_raises_an_internal_error_and_keeps_its_state() -> None:
     session = session_of(tokens=4)
     session.ready(PagesReady(0, 3, 0, 4), 0.0)
     session.finish()
@@ -297,7 +297,7 @@ TestSessionMachine.settings = settings(max_examples=80, stateful_step_count=40)
 
 
 @pytest.mark.parametrize("cached", [0, 4, TOKENS])
-def test_marking_a_whole_handoff_ready_in_one_call_gives_the_same_report_as_marking_its_pages_and_finishing(cached):
+def test_handoff_report_is_the_same_whether_kv_is_marked_ready_at_once_or_in_steps(cached):
     whole = session_of(cached=cached)
     stepwise = session_of(cached=cached)
     whole.ready_all(1.0)

@@ -43,7 +43,7 @@ class Slow(FakeTransport):
         return super().connect(endpoint, target, seconds)
 
 
-def test_unresponsive_path_leaves_time_for_the_next_ones() -> None:
+def test_transfer_falls_back_to_tcp_before_its_deadline_if_shm_and_rdma_do_not_respond() -> None:
     clock = ManualClock()
     chance = Random(1)
     peers = {TARGET: FakePeer()}
@@ -103,7 +103,7 @@ class Fallback:
         return self.rdma.num_attempts
 
 
-def test_link_in_use_returns_to_rdma_without_delaying_or_failing_a_handoff() -> None:
+def test_link_that_fell_back_to_tcp_returns_to_rdma_without_delaying_or_failing_a_handoff() -> None:
     it = Fallback()
     for seconds, num_attempts in ((0.5, 1), (0.5, 2), (0.4, 2), (1, 3)):
         assert (it.open(after=seconds).path, it.count_attempts()) == (Path.TCP, num_attempts)

@@ -75,7 +75,7 @@ class Device:
 
 
 @pytest.mark.parametrize("refusal", [OverloadedError("others need it"), MemoryUnavailableError("it is full")])
-def test_link_continues_with_the_streams_that_the_peer_has_room_for(refusal: KvferryError) -> None:
+def test_link_uses_fewer_parallel_connections_if_the_peer_refuses_more(refusal: KvferryError) -> None:
     device = Device(2, refusal)
     link = device.connect(4)
     assert (link.left(), link.ended, device.asked) == (2, False, 3)
@@ -104,7 +104,7 @@ def test_link_continues_without_a_broken_stream_if_the_overloaded_peer_refuses_t
 
 
 @pytest.mark.parametrize(("failures", "spare"), [(0, 0), (1, 1), (2, 3), (1, 0), (3, 2)])
-def test_links_first_stream_is_retried_once_per_alternative_route_before_the_connect_fails(failures: int, spare: int) -> None:
+def test_connecting_to_a_peer_is_retried_once_per_alternative_network_path(failures: int, spare: int) -> None:
     native: Any = SimpleNamespace(streams=0, ended=False)
     native.end = lambda: setattr(native, "ended", True)
     tries = 0

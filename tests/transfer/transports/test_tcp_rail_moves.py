@@ -8,7 +8,7 @@ from kvferry.common.protocol.links import AvoidedRail
 from kvferry.transfer.transports.tcp_rails import TcpRails
 
 
-def test_rail_choice_ignores_streams_that_are_shut_down_but_not_yet_closed():
+def test_choice_of_source_address_ignores_tcp_connections_that_are_shutting_down():
     rails = TcpRails(["a", "b"])
     streams = []
     link = rails.open_link("peer")
@@ -50,7 +50,7 @@ def test_rail_choice_ignores_streams_that_are_shut_down_but_not_yet_closed():
             assert list_live() == list(expected)
 
 
-def test_stream_moves_to_another_rail_even_if_its_file_descriptor_has_changed():
+def test_tcp_stream_switches_source_address_even_if_its_file_descriptor_has_changed():
     for is_listed in (True, False):
         link = TcpRails(["a", "b"]).open_link("peer")
         ours, theirs = socket.socketpair()

@@ -108,7 +108,7 @@ def test_reads_and_writes_copy_exactly_the_requested_bytes(
 
 
 @pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
-def test_batch_with_steps_copies_its_extents_once_per_base_offset(ends: Ends, op: Op) -> None:
+def test_batch_with_several_base_offsets_copies_its_byte_ranges_at_each_offset(ends: Ends, op: Op) -> None:
     rows = [(100, 2000, 30), (150, 2100, 7), (300, 0, 30), (350, 100, 7)]
     source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
     expected = moved(source, target, rows)
@@ -121,7 +121,7 @@ def test_batch_with_steps_copies_its_extents_once_per_base_offset(ends: Ends, op
     assert np.array_equal(target, expected)
 
 
-def test_receiver_reports_the_tag_of_each_batch_exactly_once(ends: Ends) -> None:
+def test_receiver_reports_the_metadata_attached_to_each_write_batch_exactly_once(ends: Ends) -> None:
     tags = [struct.pack("<4I", layer, 1, 0, 2**32 - 1) for layer in range(50)]
     batches = [write([64 * i], [64 * i], [64], tag=tag) for i, tag in enumerate(tags)]
     assert statuses(ends.link, *batches) == [Status.OK] * 50
@@ -129,7 +129,7 @@ def test_receiver_reports_the_tag_of_each_batch_exactly_once(ends: Ends) -> None
 
 
 @pytest.mark.parametrize("traffic", list(TrafficClass))
-def test_every_class_of_traffic_arrives(ends: Ends, traffic: TrafficClass) -> None:
+def test_transport_delivers_a_write_in_every_traffic_class(ends: Ends, traffic: TrafficClass) -> None:
     assert statuses(ends.link, write([0], [100], [10])._replace(traffic=traffic)) == [Status.OK]
     assert np.array_equal(ends.far[100:110], ends.near[:10])
 
@@ -262,7 +262,7 @@ def test_region_is_deregistered_only_when_no_batch_uses_it(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.OK])
-def test_each_status_has_a_typed_error_with_a_cause_and_a_hint(status: Status) -> None:
+def test_each_transport_failure_status_maps_to_a_typed_error_with_a_cause_and_a_hint(status: Status) -> None:
     where = Where(stage=Stage.HANDOFF, peer="d@1", path=Path.SHM)
     error = error_of(status, where)
     assert type(error) is not KvferryError

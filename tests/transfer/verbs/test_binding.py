@@ -35,7 +35,7 @@ def test_pyverbs_built_for_another_python_version_is_named_in_the_load_error(tmp
     assert "device.cpython-27-x86_64-linux-gnu.so may not match Python" in said
 
 
-def test_other_packages_in_the_folder_of_pyverbs_stay_unimportable(tmp_path: Path) -> None:
+def test_loading_pyverbs_from_a_directory_does_not_make_its_other_packages_importable(tmp_path: Path) -> None:
     (tmp_path / "pyverbs").mkdir()
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / "pyverbs/device.py").touch()

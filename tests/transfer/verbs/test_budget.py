@@ -22,7 +22,7 @@ def come(links: int, rails: int, limit: int) -> list[int]:
     return have
 
 
-def test_links_get_all_their_rails_while_queue_pairs_are_plentiful() -> None:
+def test_links_get_all_requested_queue_pairs_while_the_nic_is_far_from_its_limit() -> None:
     assert come(links=200, rails=2, limit=1 << 17) == [2] * 200
     assert come(links=200, rails=64, limit=1 << 17) == [64] * 200
 
@@ -32,7 +32,7 @@ def test_single_link_takes_at_most_half_of_the_queue_pairs() -> None:
 
 
 @given(rails=st.integers(1, 64), limit=st.integers(2, 3000))
-def test_every_link_gets_a_rail_and_later_links_never_get_more(rails: int, limit: int) -> None:
+def test_every_link_gets_a_queue_pair_and_no_link_gets_more_than_an_earlier_one(rails: int, limit: int) -> None:
     have = come(links=limit // 2, rails=rails, limit=limit)
     assert min(have) >= 1
     assert max(have) <= rails
@@ -40,7 +40,7 @@ def test_every_link_gets_a_rail_and_later_links_never_get_more(rails: int, limit
     assert all(early >= late for early, late in pairwise(have))
 
 
-def test_rails_per_link_decrease_gradually_as_queue_pairs_run_out() -> None:
+def test_links_get_gradually_fewer_queue_pairs_as_the_device_runs_out_of_them() -> None:
     have = come(links=100, rails=16, limit=1000)
     assert have[0] == 16
     assert have[-1] == 1

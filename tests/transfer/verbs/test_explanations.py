@@ -55,7 +55,7 @@ def test_route_that_drops_only_large_packets_is_distinguished_from_a_dead_one(mo
     assert cause in survey._write(end, MagicMock(queue=SimpleNamespace(mtu=4096)))
 
 
-def test_link_to_a_second_pool_of_a_peer_reuses_recent_route_test_results():
+def test_recent_rdma_reachability_results_are_shared_by_connections_to_the_same_peer():
     clock = ManualClock()
     ours = list_addresses(1)
     theirs = list_addresses(2)

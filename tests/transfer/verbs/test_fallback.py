@@ -125,7 +125,7 @@ def test_start_up_failure_falls_back_unless_rdma_is_required(step, kind, verbs, 
 
 
 @pytest.mark.parametrize("module", ["pd", "cq", "qp", "mr"])
-def test_auto_path_skips_verbs_ports_and_logs_the_module_if_a_pyverbs_import_fails(module, verbs, monkeypatch, caplog):
+def test_automatic_transport_selection_skips_rdma_and_logs_why_if_a_pyverbs_import_fails(module, verbs, monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, f"pyverbs.{module}", None)
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
     assert f"pyverbs.{module}" in caplog.text
@@ -173,7 +173,7 @@ def test_unknown_link_layer_does_not_hide_other_ports(tmp_path):
 
 
 @pytest.mark.parametrize("num_successes", [0, 1], ids=["at start-up", "at attachment"])
-async def test_daemon_serves_after_registration_fails(num_successes, verbs, tmp_path, caplog):
+async def test_sidecar_keeps_serving_after_rdma_memory_registration_fails(num_successes, verbs, tmp_path, caplog):
     verbs.mr.MR.side_effect = [MagicMock()] * num_successes + [RuntimeError("injected")]
     socket = tmp_path / "directory.sock"
     config = DaemonConfig(node="n", socket_dir=tmp_path / "n", directory=f"unix:{socket}", pool_bytes=64 << 10)
@@ -204,7 +204,7 @@ def test_connection_failure_falls_back_to_tcp(step, verbs, tmp_path):
     assert "TypeError: injected" in report.detail
 
 
-def test_bind_timeout_on_the_target_falls_back_to_tcp(verbs, tmp_path, monkeypatch):
+def test_transfer_falls_back_to_tcp_if_the_receiver_times_out_binding_an_rdma_memory_window(verbs, tmp_path, monkeypatch):
     with contextlib.closing(Rig(tmp_path)) as rig:
         report = hand_off(rig, lambda: monkeypatch.setattr("kvferry.transfer.verbs.connection._REQUEST_SECONDS", 0))
     assert report.path is Path.TCP
@@ -221,7 +221,7 @@ def test_doctor_reports_an_error_in_any_step_of_verbs_setup(step, verbs, capsys)
         assert "TypeError: injected" in rows[0]["why"]
 
 
-def test_device_that_fails_to_allocate_memory_windows_works_only_with_region_protection(verbs, caplog):
+def test_nic_without_memory_windows_is_used_only_if_the_rdma_protection_flag_is_set_to_region(verbs, caplog):
     verbs.mr.MW.side_effect = error = RdmaError("Failed to allocate MW")
     error.error_code = errno.EOPNOTSUPP
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
@@ -408,7 +408,7 @@ def test_down_port_is_reported_before_the_port_watchers_first_scan(verbs, monkey
         allowed_ports(PathPolicy.parse("rdma"), MEMORY)
 
 
-def test_peer_that_is_reached_over_tcp_is_reported_until_rdma_works_or_it_is_forgotten(verbs):
+def test_tcp_fallback_to_a_peer_is_reported_until_rdma_works_or_the_report_expires(verbs):
     clock = ManualClock()
     fallbacks = RdmaFallbacks(PathPolicy.AUTO, verbs.discover(), clock)
 

@@ -35,7 +35,7 @@ def scatter(pool_bytes, num_tensors, num_blocks):
 
 @pytest.mark.parametrize("pool_gib", [110, 480])
 @pytest.mark.parametrize(("num_tensors", "num_blocks"), [(1, 2048), (27, 512), (160, 256)])
-def test_memory_windows_of_a_scattered_grant_fit_the_mlx5_limit_and_are_no_more_than_needed(pool_gib, num_tensors, num_blocks):
+def test_scattered_blocks_are_covered_by_few_memory_windows_within_the_mlx5_size_limit(pool_gib, num_tensors, num_blocks):
     offsets = scatter(pool_gib * GIB, num_tensors, num_blocks)
     assert_writable(plan(offsets, PAGE, 256), offsets, PAGE)
     assert num_tensors == 1 or len(plan(offsets, PAGE, 1024)) <= 256
@@ -50,7 +50,7 @@ def test_long_range_split_over_several_memory_windows_is_writable_across_their_b
     assert_writable(plan([1], 7 * GIB, 256), np.arange(1, 7 * GIB - (1 << 20), 300_000), 1 << 20)
 
 
-def test_memory_windows_cover_exactly_six_scattered_blocks_of_an_80_layer_model():
+def test_rdma_memory_windows_expose_only_the_requested_pages_if_enough_windows_are_available():
     offsets = scatter(110 * GIB, 160, 6)
     assert plan(offsets, PAGE, 256)[:, 1].sum() > 30 * GIB
     assert plan(offsets, PAGE, 1024).tolist() == [[offset, PAGE] for offset in sorted(offsets)]

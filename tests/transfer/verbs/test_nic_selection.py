@@ -110,7 +110,7 @@ def test_avoided_port_is_replaced_on_the_same_numa_node_until_it_is_readmitted(h
 
 
 @pytest.mark.parametrize("is_only_layer", [True, False])
-def test_unreachable_fabric_costs_one_attempt_and_is_retried_only_if_the_peer_has_it(connect, is_only_layer):
+def test_unreachable_fabric_is_skipped_after_one_failure_and_retried_only_if_the_peer_has_its_link_layer(connect, is_only_layer):
     made = connect(dead=FAST, peer=replace(ROCE_PEER, is_only_layer=is_only_layer))
     assert made.tried[1:] == [SLOW, SLOW]
     assert made.link.lacks_one() is not is_only_layer
@@ -292,7 +292,7 @@ def test_fabric_without_cross_rail_routes_causes_only_one_connect_timeout_per_ra
     assert fabric.connect(senders[0], receivers[7]) == [(FAST[0], FAST[7])] * 2
 
 
-def test_failure_on_a_connected_fabric_does_not_confine_later_links_to_their_rail(host, monkeypatch):
+def test_one_unreachable_nic_does_not_stop_later_links_from_using_the_nics_nearest_their_gpus(host, monkeypatch):
     fabric = Fabric(monkeypatch, host.ports, lambda _, theirs: theirs != FAST[6])
     pools = [fabric.open_pool(gpu) for gpu in host.gpus]
     monkeypatch.setattr(RdmaLink, "_start_reconnect", lambda _: None)
@@ -319,7 +319,7 @@ def test_ports_that_refuse_a_dma_buf_leave_the_others_usable(host, monkeypatch, 
         assert set() < used <= set(FAST[1:4] if num_refusing == 1 else FAST[7:])
 
 
-def test_retry_from_another_port_avoids_the_dead_port_beside_the_gpu_of_the_target(host):
+def test_receiver_switches_away_from_its_gpus_nearest_port_when_the_sender_retries_from_another_port(host):
     choice = PortChoice()
     accepted = []
     for port in host.ports[:2]:

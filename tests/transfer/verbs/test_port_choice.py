@@ -30,7 +30,7 @@ def make(choice: PortChoice, now: float, rails: int = 1, ways: list[tuple[Port, 
     return taken
 
 
-def test_new_rail_uses_the_least_used_port_and_ties_go_to_the_best_ranked_port() -> None:
+def test_new_queue_pair_takes_the_least_used_port_and_ties_go_to_the_preferred_port() -> None:
     choice = PortChoice()
     assert make(choice, 0.0, 5) == "abcab"
     choice.broke(C, 0.0)

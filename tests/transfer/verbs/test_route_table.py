@@ -43,17 +43,17 @@ def table():
     return failed
 
 
-def test_no_route_is_tested_before_a_failure():
+def test_rdma_paths_are_not_probed_until_a_connection_fails():
     assert not survey(RouteTable(), ALIGNED, [1])
 
 
-def test_first_round_of_route_tests_finds_every_same_rail_route_and_testing_then_stops(table):
+def test_rdma_probing_finds_all_matching_port_pairs_in_its_first_round_and_later_stops(table):
     assert survey(table, ALIGNED, [1]).keys() >= ALIGNED
     assert max(survey(table, ALIGNED, range(2, 10)).values()) == 1
     assert not survey(table, ALIGNED, range(10, 500, 50))
 
 
-def test_any_six_rounds_of_tests_cover_all_576_routes_while_none_works(table):
+def test_every_rdma_address_pair_is_probed_within_six_rounds_while_none_works(table):
     for start in (1, 19, 37):
         assert len(survey(table, (), range(start, start + 18, 3))) == 576
 
@@ -71,7 +71,7 @@ def send(frame):
     return wire.decode(kind, data[wire.HEAD_BYTES :])
 
 
-def test_largest_route_test_list_fits_in_the_handshake_and_a_larger_or_malformed_one_is_refused():
+def test_handshake_accepts_the_maximum_number_of_rdma_probe_requests_and_rejects_extra_or_malformed_ones():
     listed = list_addresses(1)[0]._replace(port="x" * 64 + "/255")
     queue = QueueAddress(0xFFFFFF, 0xFFFFFF, listed.gid, 0xFFFF, 4096, 16)
     request = wire.TrialRequest(queue, listed.key)
@@ -85,7 +85,7 @@ def test_largest_route_test_list_fits_in_the_handshake_and_a_larger_or_malformed
             send(replace(hello, survey=bad))
 
 
-def test_requested_route_is_tested_alone_and_its_failure_starts_tests_of_the_other_routes():
+def test_suspect_rdma_address_pair_is_probed_first_and_the_others_only_if_it_fails():
     table = RouteTable()
     route = ROUTES[0]
     table.record_rail(*route, 0.0)

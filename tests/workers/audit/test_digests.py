@@ -122,7 +122,7 @@ def test_kv_whose_layers_come_from_different_replicas_of_a_head_is_not_reported_
     assert compare_copy(load(mixed, 0, 1), sources).outcome is Outcome.WRONG
 
 
-def test_transferred_kv_is_judged_damaged_only_if_its_source_is_known_for_certain():
+def test_audit_reports_transferred_kv_as_corrupt_only_if_it_knows_which_original_to_compare_with():
     copy = load(draw(0), 0, 96, "store")
     first = collect(draw(0))
     other = collect(draw(1))
@@ -143,7 +143,7 @@ def test_partial_kv_comparison_reports_what_it_did_not_compare():
     assert (verdict.outcome, verdict.num_tokens, verdict.gaps) == (Outcome.UNTESTED, 48, ("attention (32 of 80 tokens)",))
 
 
-def test_the_first_token_is_compared_if_it_was_handed_off():
+def test_audit_compares_the_first_token_only_if_decode_received_it_from_prefill():
     source = collect(draw(0), output_tokens=(5,))
     copy = load(draw(0), 0, 100, output_tokens=(6,))
     assert compare_copy(copy, [source]).outcome is Outcome.RIGHT
@@ -176,7 +176,7 @@ def test_audit_reads_a_bounded_amount_of_kv_per_engine_step_and_does_not_wait_fo
     assert not any(job.records or job.is_done for job in running)
 
 
-def test_failed_kv_read_ends_the_audit_and_nothing_else():
+def test_failed_kv_read_ends_the_audit_with_a_reason_instead_of_raising():
     job = jobs.Job(3, CPU)
     job.digest([replace(describe_layer(0, draw(0)[0]), read=lambda *_: torch.empty(-1))])
     jobs.advance([job])

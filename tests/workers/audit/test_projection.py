@@ -41,7 +41,7 @@ def test_projections_of_kv_pages_preserve_their_distances():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_one_wrong_page_is_located_across_parallel_sizes(seed):
+def test_audit_locates_one_corrupt_kv_page_even_if_the_reference_has_another_tp_size(seed):
     rng = np.random.default_rng(seed)
     kv = draw(seed) * 10.0 ** (seed % 9 - 4)
     served = (kv * (1 + 0.02 * draw(100 + seed))).bfloat16()

@@ -19,7 +19,7 @@ from kvferry.types import DevicePath
 COMMAND = [sys.executable, "-m", "kvferry.cli", "doctor", "--gpu", "--host-memory", "--port=0", "--pool-bytes=64KiB"]
 
 
-def test_two_doctors_verify_staging_and_nixl_under_mtls(tmp_path):
+def test_doctor_command_verifies_host_staged_and_nixl_transfers_with_a_peer_under_mtls(tmp_path):
     assert main(["certs", str(tmp_path)]) == 0
     command = [*COMMAND, f"--mtls-dir={tmp_path / 'sidecar'}", "--prompt-tokens=128"]
     environment = os.environ | {"UCX_NET_DEVICES": "lo", "UCX_TLS": "tcp", "COLUMNS": "400"}
@@ -45,7 +45,7 @@ def test_two_doctors_verify_staging_and_nixl_under_mtls(tmp_path):
     assert "Required checks failed: rdma path, vLLM cache, rdma path, SGLang cache." in other.stdout
 
 
-def test_doctor_rank_finds_wrong_bytes_inside_and_outside_its_blocks(monkeypatch):
+def test_doctor_handoff_check_detects_corruption_in_both_transferred_and_unrelated_blocks(monkeypatch):
     """CPU tensors take the branches of GPU tensors."""
     accelerator = SimpleNamespace(current_accelerator=lambda: "cpu", synchronize=lambda: None)
     monkeypatch.setattr(rank, "_open_gpu", lambda *_: SimpleNamespace(from_numpy=torch.from_numpy, accelerator=accelerator))

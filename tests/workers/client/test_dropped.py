@@ -37,13 +37,13 @@ def test_garbage_collected_client_frees_its_pool_for_the_next_client(start_sidec
     assert kvferry.Client(SPEC, path).get_value("key") == b"value"
 
 
-async def test_unreferenced_async_client_finishes_its_call_first(start_sidecar):
+async def test_async_client_call_completes_even_if_the_caller_keeps_no_reference_to_the_client(start_sidecar):
     path = start_sidecar().path
     await kvferry.AsyncClient(SPEC, path).put_value("key", b"value")
     assert await kvferry.AsyncClient(SPEC, path).get_value("key") == b"value"
 
 
-def test_unreferenced_client_goes_on_serving_its_weights(start_sidecar, connect):
+def test_client_keeps_serving_published_weights_after_the_caller_drops_its_last_reference(start_sidecar, connect):
     client = kvferry.Client(address=start_sidecar().path)
     handle = client.publish_weights("v", {"a": np.ones(4)})
     publisher = weakref.ref(client)

@@ -39,7 +39,7 @@ def assert_equal(state, expected):
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
-def test_fetch_updates_the_tensors_and_the_kv_identity(connect, start_sidecar, path):
+def test_fetching_weights_updates_the_tensors_and_stops_hits_on_kv_of_the_old_weights(connect, start_sidecar, path):
     sidecar = start_sidecar()
     state = make_state(0)
     trainer = connect(None, start_sidecar(path=path))

@@ -68,7 +68,7 @@ def test_transfer_plan_between_two_caches_copies_the_right_pages(name):
 
 
 @pytest.mark.parametrize("name", CACHES)
-def test_test_pattern_copied_from_one_cache_verifies_in_another(name):
+def test_known_byte_pattern_passes_verification_after_a_copy_between_kv_caches(name):
     pages, layout, _ = CACHES[name]()
     copier = Copier(HostDevice())
     event = HostDevice().record_event()
@@ -90,7 +90,7 @@ def test_test_pattern_copied_from_one_cache_verifies_in_another(name):
 
 
 @pytest.mark.parametrize("order", [HND, FUSED, CROSS_LAYER])
-def test_ranks_of_any_shape_agree_on_the_test_pattern(order):
+def test_self_test_pattern_still_matches_after_resharding_to_another_kv_layout(order):
     whole = replace(LAYOUT, blocks=1)
     part = replace(whole, order=order, heads=1, tp_size=2, tp_rank=1, layers=2, first_layer=1, block_tokens=8)
     copies = plan(whole, [0, 0], part, [0], PagesReady(1, 2, 0, 8))

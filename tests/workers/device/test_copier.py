@@ -36,7 +36,7 @@ def copier(device):
 
 
 @pytest.mark.parametrize("to_host", [True, False])
-def test_emulated_device_corrupts_a_copy_that_overtakes_a_kernel(device, cache, host, to_host):
+def test_emulated_gpu_corrupts_a_copy_that_does_not_wait_for_the_kernel_writing_the_same_block(device, cache, host, to_host):
     with device.compute.paused():
         cache[5] = 1
         event = device.record_event()

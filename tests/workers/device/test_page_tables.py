@@ -41,7 +41,7 @@ def read_budget(utilization, peak_gib):
     return read_page_table_budget(SimpleNamespace(init_snapshot=snapshot, requested_memory=requested, model_runner=runner))
 
 
-def test_pinning_stops_with_a_warning_when_page_tables_would_take_half_of_vllms_spare_gpu_memory(pin, caplog):
+def test_host_memory_pinning_is_capped_so_that_gpu_page_tables_fit_in_spare_gpu_memory(pin, caplog):
     assert pin(128) == 128
     assert not caplog.text
     assert pin(8 * 32) == 128

@@ -61,7 +61,7 @@ def test_small_staging_slot_leases_do_not_starve_a_large_one():
     assert [table.release(lease) for lease in held[:3]] == [[], [large], [small]]
 
 
-def test_lease_above_a_quarter_of_the_pool_is_refused():
+def test_request_for_more_than_a_quarter_of_the_staging_slots_is_refused():
     with pytest.raises(ValueError, match="1 to 2 slots"):
         SlotTable(11).request(Purpose.SEND, 3)
 

@@ -14,7 +14,7 @@ def take_all(plan, promised):
 
 
 @pytest.mark.parametrize(("num_blocks", "expected"), [(1, 200), (600, 200), (1500, 500), (9000, 800)])
-def test_long_prompts_are_loaded_in_larger_segments_up_to_the_staging_lease_limit(num_blocks, expected):
+def test_long_prompts_are_loaded_in_larger_chunks_up_to_the_maximum_staging_allocation(num_blocks, expected):
     assert choose_segment(SimpleNamespace(max_blocks=200, max_lease=800), num_blocks) == expected
     assert choose_segment(ArenaMemory(), num_blocks) == 0
 
@@ -40,7 +40,7 @@ def test_all_available_blocks_are_requested_at_once_if_their_staging_slots_are_f
     assert [credit.sources[0][1].segment_blocks for credit in taken] == [4 * (size > 4) for size in sizes]
 
 
-def test_kv_requests_carry_the_segment_count_and_a_sender_whose_kv_is_not_needed_gets_only_one_request():
+def test_kv_is_requested_chunk_by_chunk_but_a_redundant_sender_is_contacted_only_once():
     request = Request("r", num_blocks=9, num_missing=(3, 6))
     plan = BlockCredits(range(9), (("a:1", request), ("b:1", Request("r", is_redundant=True))), 4)
     calls = [[(address, each.number, each.num_segments) for address, each in credit.sources] for credit in take_all(plan, None)]

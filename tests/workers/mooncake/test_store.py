@@ -54,7 +54,7 @@ def test_is_exist_and_batch_is_exist_accept_mooncakes_options_argument(open_moon
     assert store.batch_is_exist(["key", "other"], options=options) == [1, 0]
 
 
-def test_value_can_be_removed_only_after_its_lookup_lease_ends(open_mooncake, monkeypatch):
+def test_existence_check_protects_a_key_from_removal_until_its_lease_expires(open_mooncake, monkeypatch):
     store = open_mooncake()
     assert (store.put("key", b"value"), store.is_exist("key"), store.remove("key")) == (0, 1, HAS_LEASE)
     monkeypatch.setattr(client, "_LEASE_SECONDS", 0.0)
@@ -77,7 +77,7 @@ def test_partly_evicted_value_can_be_put_again(open_mooncake):
     assert (store.is_exist("old"), store.put("old", b"again"), store.get("old")) == (0, 0, b"again")
 
 
-def test_only_the_value_that_is_too_large_fails(open_mooncake):
+def test_oversized_value_fails_without_failing_the_rest_of_its_batch_put(open_mooncake):
     store = open_mooncake()
     data = np.ones(2 << 20, np.uint8)
     assert store.batch_put_from(["a", "large", "b"], [data.ctypes.data] * 3, [5, data.nbytes, 5]) == [0, -200, 0]

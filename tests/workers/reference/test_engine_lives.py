@@ -154,7 +154,9 @@ def test_a_sequence_that_outgrows_the_pool_is_refused(llama: Pair, rng: random.R
     assert heard.ids == generate(llama.plain, prompt, 15, eos=[-1])[1:]
 
 
-def test_a_lone_sequence_waits_for_blocks_that_others_hold(llama: Pair, rng: random.Random) -> None:
+def test_only_running_sequence_waits_instead_of_failing_while_the_blocks_it_needs_are_reserved_elsewhere(
+    llama: Pair, rng: random.Random
+) -> None:
     rig = Rig(llama.paged, block_tokens=4, blocks=8)
     prompt = prompt_of(rng, 10)
     rig.hold("a grant", prompt_of(rng, 16))
@@ -218,7 +220,7 @@ def test_engine_has_at_most_four_block_allocations_pending_at_the_sidecar(llama:
     assert [bool(one.tokens) for one in heard] == [False] + [True] * 5
 
 
-def test_no_sequence_overtakes_one_that_was_refused_blocks(llama: Pair, rng: random.Random) -> None:
+def test_new_request_does_not_overtake_one_that_is_waiting_for_free_blocks(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged, block_tokens=4, blocks=6)
     rig.blocks.slow = {prefill_of("large")}
     large = rig.prefill("large", prompt_of(rng, 20), LONG)
@@ -336,7 +338,7 @@ def test_request_that_can_never_be_served_is_refused_at_once(
     assert rig.blocks.free == 5
 
 
-def test_decode_of_an_inconsistent_request_is_refused_and_its_blocks_freed(llama: Pair) -> None:
+def test_decode_request_with_a_wrong_block_or_output_token_count_is_refused_and_its_blocks_freed(llama: Pair) -> None:
     rig = Rig(llama.paged, block_tokens=8)
     prompt = list(range(20))
     few = rig.decode("few", prompt, [1], LONG, rig.hold("few", prompt).blocks[:2])
@@ -408,7 +410,7 @@ def test_nan_in_one_sequences_kv_fails_only_that_sequence(llama: Pair, rng: rand
 
 @pytest.mark.parametrize("steps", [0, 1, 3])
 @pytest.mark.parametrize("broken", [PeerUnavailableError("the daemon is gone"), RuntimeError("the channel is closed")])
-def test_sidecar_loss_ends_all_sequences_and_a_new_arena_serves_again(
+def test_engine_fails_all_requests_when_its_sidecar_is_lost_and_recovers_with_a_new_kv_cache(
     broken: Exception, steps: int, llama: Pair, rng: random.Random
 ) -> None:
     rig = Rig(llama.paged, block_tokens=4, chunk_tokens=7)
@@ -437,7 +439,7 @@ def test_sidecar_loss_ends_all_sequences_and_a_new_arena_serves_again(
     assert len(fresh.blocks.pool.blocks_of(prefill_of("again"))) == 5
 
 
-def test_new_arena_ends_the_sequences_of_the_old_one(llama: Pair, rng: random.Random) -> None:
+def test_replacing_the_kv_cache_memory_fails_the_sequences_that_are_still_running(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     fresh = Rig(llama.paged)
     answered = rig.prefill("answered", prompt_of(rng, 8), LONG)

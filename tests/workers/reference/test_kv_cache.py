@@ -65,7 +65,7 @@ def test_kv_cache_refuses_a_pool_with_an_unsupported_axis_order(order: tuple[Axi
     assert ", ".join(axis.value for axis in order) in caught.value.why
 
 
-def test_an_unusable_arena_is_refused() -> None:
+def test_kv_cache_refuses_a_buffer_that_is_too_small_or_read_only() -> None:
     layout = Layout(1, 2, 1, 2, DType.FLOAT32, 2, 2)
     with pytest.raises(ValueError, match="does not hold"):
         KvCache(layout, np.zeros(layout.pool_bytes - 1, np.uint8))
@@ -80,7 +80,7 @@ def test_kv_layout_matches_the_model(llama: Pair) -> None:
     assert layout_of(llama.paged, 12) == expected
 
 
-def test_a_dtype_that_pages_cannot_have_is_refused(llama: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_with_a_dtype_that_the_kv_cache_does_not_support_is_refused(llama: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(llama.paged.model), "dtype", torch.complex64)
     with pytest.raises(ModelFilesError, match="complex64"):
         layout_of(llama.paged, 12)

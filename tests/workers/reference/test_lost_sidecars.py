@@ -28,7 +28,7 @@ from tests.support.tiny_models import tiny_llama
 from tests.workers.reference.engine_rig import Recorder
 
 
-async def test_worker_unmaps_the_arenas_of_lost_sidecars(tmp_path: FilePath) -> None:
+async def test_worker_unmaps_the_shared_memory_of_a_killed_sidecar(tmp_path: FilePath) -> None:
     path = tiny_llama(tmp_path / "model", 0)
     model = load_model(path, torch.float32, ATTENTION, 1)
     config = WorkerConfig(role=Role.PREFILL, socket_dir=tmp_path / "a", block_tokens=4)

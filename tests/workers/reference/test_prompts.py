@@ -20,7 +20,7 @@ def wanted(request: RequestId, namespace: str = "b") -> PromptKeys:
     return PromptKeys(request, Namespace(namespace), FINGERPRINT, 2)
 
 
-def test_keys_of_a_remembered_prompt_are_computed_for_the_requested_namespace() -> None:
+def test_same_prompt_gets_different_block_keys_in_each_namespace() -> None:
     prompts = Prompts()
     prompts.remember(R1, (1, 2, 3, 4, 5))
     assert prompts.keys(wanted(R1)) == tuple(block_keys(Namespace("b"), FINGERPRINT, 2, (1, 2, 3, 4, 5)))

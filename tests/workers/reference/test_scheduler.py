@@ -89,7 +89,7 @@ def test_prefill_and_decode_are_scheduled_in_the_same_step() -> None:
     assert plan_step([prompt, one, other], 20, 8) == [Slice(one, 1), Slice(other, 1), Slice(prompt, 18)]
 
 
-def test_waiting_sequences_request_blocks_in_order_and_skip_pending_ones() -> None:
+def test_sequences_request_blocks_in_queue_order_skipping_those_with_a_request_in_flight() -> None:
     first, running, second, third = (sequence(Stage.PREFILL, 9, computed) for computed in (None, 0, None, None))
     of = [first, running, second, third]
     assert next_to_ask(of) is first
@@ -135,7 +135,7 @@ _WAYS = {
 
 @pytest.mark.parametrize("state", State)
 @pytest.mark.parametrize("event", _EVENTS)
-def test_sequence_makes_only_the_documented_transitions(state: State, event: str) -> None:
+def test_sequence_state_machine_accepts_valid_transitions_and_rejects_all_others(state: State, event: str) -> None:
     one = sequence(Stage.PREFILL, 3, None)
     for step in _WAYS[state]:
         _EVENTS[step](one)

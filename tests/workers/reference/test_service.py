@@ -186,7 +186,7 @@ async def test_blocks_that_arrive_after_the_worker_stops_are_released_and_not_de
     assert attachment.released == ["r/decode"]
 
 
-async def test_engine_thread_announces_pages_while_the_event_loop_is_busy() -> None:
+async def test_engine_thread_notifies_the_sidecar_of_computed_kv_while_the_event_loop_is_busy() -> None:
     service, _, attachment = _service(PagesEngine())
     attachment.go.set()
     call: Any = Call()
@@ -206,7 +206,7 @@ async def test_engine_thread_announces_pages_while_the_event_loop_is_busy() -> N
 
 
 @pytest.mark.parametrize("room", range(4))
-async def test_full_notification_ring_fails_its_hand_off_and_not_the_engine(room: int) -> None:
+async def test_full_notification_queue_to_the_sidecar_fails_the_handoff_but_not_the_engine(room: int) -> None:
     service, engine, attachment = _service(PagesEngine())
     attachment.doorbell.room = room
     attachment.go.set()

@@ -117,7 +117,7 @@ async def test_queries_about_a_running_request_are_forwarded_to_the_api_server_t
         assert owner.withdrawn.is_set()
 
 
-def test_api_servers_find_each_other_on_the_engines_event_loop():
+def test_api_servers_of_one_engine_can_call_each_other_under_uvloop():
     async def greet(name):
         return f"hello, {name}"
 

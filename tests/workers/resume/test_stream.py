@@ -55,7 +55,7 @@ def test_client_gets_each_event_once_with_the_ids_of_the_first_instance(texts, c
 
 
 @pytest.mark.parametrize("texts", ["aXcd", "a"], ids=["other text", "fewer events"])
-def test_resuming_instance_whose_replayed_events_differ_refuses_and_sends_nothing(texts):
+def test_instance_refuses_to_resume_a_stream_if_it_cannot_reproduce_the_events_already_sent(texts):
     serve(trail := Trail("a"), build_events(0, "abcd"), 2)
     events, withheld = serve(trail, build_events(1, texts), 4)
     assert (events, withheld.status, withheld.difference) == ([], 409, "events")
@@ -106,7 +106,7 @@ async def test_tokens_without_visible_output_are_sent_only_to_a_router_that_opts
 
 
 @pytest.mark.parametrize("num_before_offer", [2, 4])
-async def test_routers_resume_record_gets_the_hidden_tokens_of_a_suspended_request(num_before_offer):
+async def test_router_learns_of_tokens_without_visible_output_when_a_request_is_suspended(num_before_offer):
     trail = Trail("a")
     stream = Stream(Action.RECORD)
 
@@ -124,7 +124,7 @@ async def test_routers_resume_record_gets_the_hidden_tokens_of_a_suspended_reque
     assert trail.read_last().num_output_tokens == 4
 
 
-def test_stream_that_a_proxy_ends_after_only_hidden_token_events_is_detected_as_truncated():
+def test_stream_that_ends_before_any_client_visible_output_is_detected_as_truncated():
     detector = EndDetector("/v1/chat/completions")
     detector.check(SILENT_HEAD + b"}\n\n" + DONE)
     assert not detector.is_whole

@@ -25,7 +25,7 @@ def list_reported(stream, num_tokens):
     return lengths
 
 
-def test_resume_record_includes_the_weight_identity_of_a_prompt_only_when_it_changes():
+def test_output_recorded_for_failover_names_the_model_weights_only_when_they_change():
     old = Computation(weights="old")
     new = Computation(weights="new")
     stream = Stream(Action.RESUME, [Record(outputs=(Output([1], computation=old),))])
@@ -37,7 +37,7 @@ def test_resume_record_includes_the_weight_identity_of_a_prompt_only_when_it_cha
     assert [each.computation for each in outputs] == [None, new, None, None, new, old]
 
 
-def test_resumed_stream_continues_the_original_token_counts_and_remembers_that_a_sample_has_finished():
+def test_resumed_stream_continues_the_token_counts_of_the_original_stream():
     stream = Stream(Action.RESUME, [Record(0, 20, 1), Record(0, 20, 2), Record(0, 20, 3)])
     stream.rewrite(EVENT * 3)
     records = []
@@ -49,7 +49,7 @@ def test_resumed_stream_continues_the_original_token_counts_and_remembers_that_a
 
 
 @pytest.mark.parametrize(("num_prompt_tokens", "lengths"), [(5, [12, 28]), (15, [2, 18]), (16, [17])])
-def test_tokens_without_visible_output_are_reported_each_time_they_fill_a_kv_block(num_prompt_tokens, lengths):
+def test_tokens_that_stream_no_text_are_reported_to_the_router_whenever_they_fill_a_kv_block(num_prompt_tokens, lengths):
     stream = Stream(Action.RECORD)
     stream.add_output(Output([1]), num_prompt_tokens)
     assert not stream.take_silent_event(), "a trail starts with a visible event"
@@ -68,7 +68,7 @@ def test_resumed_stream_counts_as_a_failover_and_not_a_migration_by_default():
     assert not Stream(Action.RESUME, [Record()]).is_move
 
 
-def test_tokens_without_visible_output_are_not_reported_during_replay_or_after_a_stream_failure():
+def test_router_gets_no_reports_of_textless_tokens_while_a_stream_is_resuming_or_after_it_fails():
     stream = Stream(Action.RESUME, [Record()])
     assert not list_reported(stream, 20)
     stream.rewrite(EVENT)
@@ -76,7 +76,7 @@ def test_tokens_without_visible_output_are_not_reported_during_replay_or_after_a
     assert not list_reported(stream, 20)
 
 
-def test_failed_stream_withholds_its_events_and_reports_its_first_failure_once():
+def test_failed_response_stream_stops_forwarding_sse_events_and_reports_only_its_first_error():
     stream = Stream(Action.RECORD)
     stream.fail(503, "first")
     stream.fail(500, "second")
@@ -94,7 +94,7 @@ def test_keepalive_is_forwarded_during_a_resume_and_does_not_count_as_a_replayed
 
 
 @pytest.mark.parametrize(("has_failed", "event", "status"), [(True, EVENT, 503), (False, DONE, 409)], ids=["fails", "ends"])
-def test_resumed_stream_that_ends_while_replaying_earlier_events_reports_its_status_at_once(has_failed, event, status):
+def test_resumed_stream_that_ends_before_catching_up_reports_its_http_status_at_once(has_failed, event, status):
     stream = Stream(Action.RESUME, [Record(), Record()])
     if has_failed:
         stream.fail(503, "failed")

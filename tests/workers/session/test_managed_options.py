@@ -55,11 +55,11 @@ def test_engine_url_is_derived_from_the_api_server_address(server, url):
     assert (config.engine_url, config.listen) == (url, "[fd00::7]:0")
 
 
-def test_engine_without_a_server_is_not_announced_at_the_default_port():
+def test_sidecar_advertises_no_engine_url_if_the_engine_has_no_http_server():
     assert configure({"role": "decode"}, EngineFacts("10.0.0.7")).engine_url == "none"
 
 
-def test_additional_sidecar_of_an_engine_has_its_own_name_and_does_not_announce_the_engine():
+def test_second_sidecar_of_an_engine_gets_its_own_name_and_does_not_register_the_engine_with_the_router():
     config = configure(
         {"node": "big", "role": "decode"}, EngineFacts("10.0.0.8", suffix="r8"), ROUTER | {"KVFERRY_ENGINE_URL": "81"}
     )
@@ -110,7 +110,7 @@ def test_api_server_address_is_read_from_the_command_line(command, server):
     assert find_api_server(command.split(), dp_index=6) == server
 
 
-def test_an_offline_hub_model_keeps_its_name():
+def test_served_model_name_stays_the_hugging_face_id_when_it_resolves_to_a_local_snapshot():
     snapshot = "/hub/models--acme--tiny/snapshots/0123"
     assert find_served_name(snapshot, ["vllm", "serve", "acme/tiny"]) == "acme/tiny"
     assert find_served_name(snapshot, ["vllm", "serve", snapshot]) == snapshot

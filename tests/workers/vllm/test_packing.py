@@ -117,13 +117,13 @@ def test_request_for_kv_that_the_rank_lacks_is_refused(change):
         source.packer.pack([replace(piece, **change)], source.tables)
 
 
-def test_handoff_request_keeps_its_list_of_packed_kv_pieces_through_serialization():
+def test_requested_layer_head_and_block_ranges_survive_serialization_of_a_handoff_request():
     [example] = [value for kind in kinds() if isinstance(value := kind.read(kind.example), HandOver)]
     request = replace(example, pieces=(Piece(*range(1, 8)), Piece(*range(7))))
     assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request
 
 
-def test_prefill_instances_sharding_reaches_a_concurrently_dispatched_decode_request():
+def test_decode_request_sent_before_its_prefill_finishes_includes_the_prefill_sharding():
     sharding = Sharding(2, 1, 1, 2, (0, 0, 0))
     params = build_response_params(Source("engine", ("host:1",) * 2, "r", sharding=sharding), [])
     overlap = Overlap()

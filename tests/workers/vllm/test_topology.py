@@ -63,7 +63,7 @@ def test_transfer_params_with_an_invalid_tp_size_or_dp_rank_are_rejected(wrong):
         source_of(build_response_params(SOURCE, []) | wrong)
 
 
-def test_router_predicts_transfer_params_for_pipeline_parallel_but_not_for_data_parallel_prefill():
+def test_router_predicts_kv_transfer_params_of_a_pipeline_parallel_prefill_but_not_a_data_parallel_one():
     overlap = Overlap()
     for _ in range(5):
         overlap.note_response("dp", build_response_params(SOURCE, []))

@@ -55,7 +55,7 @@ async def _hands_off(source: LocalDaemon, target: LocalDaemon, prefill: Worker, 
     assert np.array_equal(decode.tokens(theirs, 9), prefill.tokens(blocks, 9))
 
 
-async def test_page_announcements_that_arrive_before_their_push_opens_are_kept(
+async def test_pages_reported_ready_before_their_transfer_starts_are_still_sent(
     daemons: tuple[LocalDaemon, LocalDaemon], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(announced, "EARLY_SECONDS", 60.0)
@@ -73,7 +73,7 @@ async def test_page_announcements_that_arrive_before_their_push_opens_are_kept(
         assert np.array_equal(decode.tokens(await decode.await_grant(ticket), 9), prefill.tokens(blocks, 9))
 
 
-async def test_invalid_page_announcements_fail_at_most_their_own_push(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
+async def test_invalid_report_of_ready_pages_does_not_fail_other_transfers(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
     source, target = daemons
     async with Worker(source.socket_dir, worker_info()) as prefill, Worker(target.socket_dir, worker_info()) as decode:
         ticket = await target.open_grant("r", 9)
@@ -93,7 +93,7 @@ async def test_invalid_page_announcements_fail_at_most_their_own_push(daemons: t
             await prefill.call(api.PUSH, PushOpen(500, S, await target.open_grant("r2", 9)))
 
 
-async def test_corrupt_ring_ends_the_attachment_and_the_next_worker_is_served(
+async def test_worker_that_corrupts_its_notification_ring_is_disconnected_and_the_next_is_served(
     daemons: tuple[LocalDaemon, LocalDaemon],
 ) -> None:
     source, target = daemons
@@ -136,7 +136,7 @@ async def test_detached_worker_cannot_map_the_arena_even_after_another_worker_at
             await asyncio.to_thread(attach_arena, source.socket_dir / "memory.sock", size, number, 5)
 
 
-async def test_a_worker_killed_between_two_layers_leaves_nothing_held_anywhere(
+async def test_both_sidecars_free_their_blocks_if_the_sending_worker_is_killed_between_two_layers(
     daemons: tuple[LocalDaemon, LocalDaemon],
 ) -> None:
     source, target = daemons

@@ -116,7 +116,7 @@ NEARLY_VALID = st.builds(pages, st.just(1), st.integers(0, 4), st.integers(0, 3)
 
 @given(st.lists(ANY_RECORD | NEARLY_VALID, max_size=30))
 @example([pages(1, 1, 2, 5, 3)])
-def test_valid_push_gets_its_page_announcements_whatever_else_is_in_the_ring(records: list[Announcement]) -> None:
+def test_ready_pages_of_a_transfer_are_queued_despite_invalid_reports_for_other_transfers(records: list[Announcement]) -> None:
     announced = PushQueues(LAYERS)
     mine = 2**40
     announced.expect(1, GRANT)
@@ -150,7 +150,9 @@ def test_valid_push_gets_its_page_announcements_whatever_else_is_in_the_ring(rec
         (pages(1)._replace(reserved=1), "reserved"),
     ],
 )
-def test_invalid_page_announcement_fails_its_push_and_drops_its_queued_pages(record: Announcement, why: str) -> None:
+def test_invalid_pages_ready_message_fails_the_outgoing_transfer_and_drops_its_queued_pages(
+    record: Announcement, why: str
+) -> None:
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([pages(1), record, pages(1, 1), last(1)], 0.0)
@@ -160,7 +162,7 @@ def test_invalid_page_announcement_fails_its_push_and_drops_its_queued_pages(rec
     assert announced.dropped == 3
 
 
-def test_page_announcement_after_the_final_one_is_a_protocol_error() -> None:
+def test_reporting_more_ready_pages_after_a_handoffs_final_report_is_a_protocol_error() -> None:
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([last(1), pages(1)], 0.0)
@@ -168,7 +170,7 @@ def test_page_announcement_after_the_final_one_is_a_protocol_error() -> None:
         announced.first(1)
 
 
-def test_push_with_too_many_queued_page_announcements_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outgoing_transfer_fails_if_too_many_reports_of_ready_pages_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announced_module, "MAX_WAITING", 3)
     announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
@@ -180,7 +182,7 @@ def test_push_with_too_many_queued_page_announcements_fails(monkeypatch: pytest.
         announced.first(1)
 
 
-def test_page_announcements_expire_if_their_push_opens_too_late_and_the_push_is_refused() -> None:
+def test_transfer_is_refused_if_it_starts_after_the_reports_of_its_ready_pages_have_expired() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1), pages(2)], 10.0)
     announced.expire(10.0 + EARLY_SECONDS - 0.1)
@@ -195,7 +197,7 @@ def test_page_announcements_expire_if_their_push_opens_too_late_and_the_push_is_
     assert len(spans(announced, 1)) == 1
 
 
-def test_page_announcements_for_unopened_pushes_are_bounded_by_dropping_the_oldest_push() -> None:
+def test_oldest_transfer_is_dropped_if_too_many_pages_are_reported_ready_before_their_transfers_start() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1)] * 10, 0.0)
     announced.take([pages(2)] * (MAX_EARLY - 10 + 1), 0.0)
@@ -209,7 +211,7 @@ def test_page_announcements_for_unopened_pushes_are_bounded_by_dropping_the_olde
     announced.check_invariants()
 
 
-def test_page_announcements_of_one_unopened_push_cannot_exceed_the_buffer_limit() -> None:
+def test_page_ready_messages_are_dropped_if_too_many_arrive_before_their_transfer_starts() -> None:
     announced = PushQueues(LAYERS)
     announced.take([pages(1)] * (MAX_EARLY + 5), 0.0)
     announced.check_invariants()

@@ -117,7 +117,7 @@ def test_erasing_a_tenant_that_matches_no_data_prints_a_hint(erase, start, open_
     assert store.get("key") == b""
 
 
-def test_a_model_is_erased_by_name_and_its_earlier_weights_by_digest(erase, start, count, attach):
+def test_erase_selects_current_kv_by_model_name_and_kv_of_earlier_weights_by_digest(erase, start, count, attach):
     sidecar = start()
     put_in_all_tiers(sidecar, count, "oldest")
     put_in_all_tiers(sidecar, count, "older", spec=OTHER_SPEC)
@@ -135,7 +135,7 @@ def test_a_model_is_erased_by_name_and_its_earlier_weights_by_digest(erase, star
     assert count("older") == {"memory": 0, "disk": NUM_BLOCKS, "bucket": NUM_BLOCKS}
 
 
-def test_data_of_an_earlier_release_without_a_tenant_is_reported_and_removed_only_by_a_full_erase(erase, start, tmp_path):
+def test_legacy_data_without_a_tenant_id_survives_a_tenant_erase_but_not_a_full_erase(erase, start, tmp_path):
     released = snapshots.RELEASED / snapshots.FIRST / "reference"
     disk = shutil.copytree(released / "disk", tmp_path / "disks/store")
     (run,) = shutil.copytree(released / "objects", tmp_path / "bucket").glob("*/*")

@@ -45,7 +45,9 @@ def test_erase_of_a_name_that_is_not_utf8_is_refused(erase, tmp_path, flag):
         blocks.run(["erase", "--yes", f"--daemon=unix:{tmp_path}/unused.sock", flag, "caf\udce9"])
 
 
-def test_erase_output_does_not_mistake_mooncake_values_for_kv_of_an_earlier_checkpoint(erase, start, open_mooncake):
+def test_erase_command_does_not_report_data_put_through_the_mooncake_api_as_kv_of_an_earlier_checkpoint(
+    erase, start, open_mooncake
+):
     sidecar = start()
     store = open_mooncake(sidecar)
     store.put("key", b"value")

@@ -152,7 +152,7 @@ async def test_kv_requests_of_all_decode_ranks_are_sent_in_one_channel_write_wit
     assert not rpcs
 
 
-async def test_handoff_in_many_segments_needs_no_rpc_and_is_reported_once(tmp_path, rpcs, caplog, monkeypatch):
+async def test_kv_transfer_staged_in_many_chunks_makes_no_rpc_and_is_logged_and_counted_once(tmp_path, rpcs, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     counted = []
     monkeypatch.setattr(Exporter, "count_sent", lambda _, traffic, report, error: counted.append((report.request, error)))
@@ -192,7 +192,7 @@ async def test_handoff_reports_are_bounded_and_a_reused_request_id_starts_a_new_
         await table.get_handoff("r", None)
 
 
-async def test_rpcs_replace_the_channel_while_the_data_port_is_unreachable(engines, rpcs, caplog, monkeypatch):
+async def test_handoff_requests_fall_back_to_grpc_while_the_peers_data_port_is_unreachable(engines, rpcs, caplog, monkeypatch):
     monkeypatch.setattr(peers, "_RELEASED_SECONDS", 0.01)
     is_probing = asyncio.Event()
     is_reachable = asyncio.Event()
@@ -225,7 +225,7 @@ async def test_rpcs_replace_the_channel_while_the_data_port_is_unreachable(engin
     await eventually(uses_channel, "the channel is used", 60)
 
 
-async def test_invalid_frames_of_a_caller_close_only_its_channel(cluster, engines):
+async def test_peer_that_sends_an_invalid_frame_is_disconnected_without_affecting_other_handoffs(cluster, engines):
     await hand_off(*engines, "before")
     waiting = m.Call(1, m.Request("later", m.Action.AWAIT_START, early=True))
     requests = [{"name": "x" * 10000}, {"name": "r", "rank": -1}, {"name": "r", "action": 9}, {"name": "r", "seconds": np.nan}]
@@ -236,7 +236,7 @@ async def test_invalid_frames_of_a_caller_close_only_its_channel(cluster, engine
     await hand_off(*engines)
 
 
-async def test_invalid_tickets_fail_only_their_request(cluster, engines):
+async def test_kv_request_with_an_invalid_destination_fails_without_affecting_later_handoffs(cluster, engines):
     prefill, decode = engines
     await hand_off(prefill, decode, "before")
     session = prefill[0][0].connection.attachment
@@ -342,7 +342,7 @@ async def test_message_that_cannot_be_encoded_closes_the_channel_instead_of_rais
         await closed.wait()
 
 
-def test_error_with_a_long_invalid_name_can_be_decoded():
+def test_error_whose_message_is_long_and_invalid_unicode_can_be_encoded_and_decoded():
     message = m.Withdraw(1, ProtocolError("\ud800" * 10000))
     assert isinstance(_get_decoder(m.FromRank).decode(encode_frames([message])[4:]).error, ProtocolError)
 
@@ -373,7 +373,7 @@ async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_re
         assert not (await call(node.control, api.GET_STATUS, Empty())).holdings
 
 
-async def test_abort_that_arrives_before_its_push_rpc_still_fails_the_load(cluster, monkeypatch):
+async def test_kv_load_fails_if_prefill_aborts_before_its_send_request_reaches_the_sidecar(cluster, monkeypatch):
     [(p, _)] = await cluster.engine("p", 1, listen="localhost:0")
     [(d, _)] = await cluster.engine("d", 1)
     is_pushing = threading.Event()
@@ -446,7 +446,7 @@ async def test_lost_prefill_sidecar_fails_loads_and_is_used_again_when_it_is_bac
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-async def test_lost_decode_sidecar_releases_the_prompts_that_it_requested(tmp_path, fault):
+async def test_prefill_frees_a_prompts_kv_when_the_decode_sidecar_fails_mid_transfer(tmp_path, fault):
     async with (
         processes(tmp_path, pool_bytes=POOL_BYTES) as pair,
         DeviceRank(pair.source, keep_seconds=300) as p,

@@ -100,7 +100,7 @@ async def test_await_layers_reports_the_number_of_complete_layers_as_they_arrive
         await anext(late)
 
 
-async def test_receive_rpc_raises_the_error_of_its_cancelled_or_expired_grant(ends: Ends) -> None:
+async def test_receive_rpc_raises_the_matching_error_when_its_transfer_is_cancelled_or_times_out(ends: Ends) -> None:
     tickets = ends.receive()
     await anext(tickets)
     waiting = asyncio.ensure_future(anext(tickets))
@@ -114,7 +114,7 @@ async def test_receive_rpc_raises_the_error_of_its_cancelled_or_expired_grant(en
         await anext(late)
 
 
-async def test_blocks_that_a_peer_may_write_cannot_be_granted_again(ends: Ends) -> None:
+async def test_destination_blocks_of_a_pending_transfer_are_refused_for_a_second_transfer(ends: Ends) -> None:
     tickets = ends.receive()
     await anext(tickets)
     wanted = Receive(RequestId("other"), POOL.block_tokens, TARGET[:1], 0, 10.0)
@@ -125,7 +125,9 @@ async def test_blocks_that_a_peer_may_write_cannot_be_granted_again(ends: Ends) 
 
 
 @pytest.mark.parametrize("blocks", [(8, 8), (POOL.blocks, 8)])
-async def test_invalid_blocks_are_refused_even_if_the_prompt_is_fully_cached(ends: Ends, blocks: tuple[int, int]) -> None:
+async def test_duplicate_or_out_of_range_destination_blocks_are_refused_even_if_the_prompt_is_fully_cached(
+    ends: Ends, blocks: tuple[int, int]
+) -> None:
     tickets = ends.receive(tuple(map(BlockId, blocks)), cached=POOL.block_tokens)
     with pytest.raises(ProtocolError, match="a block twice, or one outside the pool"):
         await anext(tickets)

@@ -186,7 +186,7 @@ async def test_queued_prefill_does_not_affect_the_compute_estimate(pair: Pair[Lo
         assert pace.computing() == alone, "it had to wait for the other one"
 
 
-async def test_worker_death_frees_its_blocks_fails_its_grants_and_is_announced(pair: Pair[LocalDaemon]) -> None:
+async def test_worker_death_frees_its_blocks_stops_incoming_transfers_and_updates_the_directory(pair: Pair[LocalDaemon]) -> None:
     code = (
         "import asyncio, sys; from pathlib import Path; from kvferry.types import OwnerId\n"
         "from tests.support.daemons import Worker, worker_info\n"
@@ -220,7 +220,7 @@ async def test_worker_death_frees_its_blocks_fails_its_grants_and_is_announced(p
         await pair.target.open_grant("r2", 4)
 
 
-async def test_unused_grant_expires_and_its_waiter_gets_the_error(pair: Pair[LocalDaemon]) -> None:
+async def test_decode_worker_times_out_and_its_blocks_are_freed_if_no_kv_is_sent(pair: Pair[LocalDaemon]) -> None:
     async with Worker(pair.target.socket_dir, worker_info()) as decode:
         ticket = await pair.target.open_grant("r", 9, seconds=0.3)
         with pytest.raises(DeadlineExceededError, match="deadline has passed"):
@@ -228,7 +228,7 @@ async def test_unused_grant_expires_and_its_waiter_gets_the_error(pair: Pair[Loc
         assert await all_free(pair.target)
 
 
-async def test_revoking_a_grant_fails_both_its_sender_and_its_receiver_and_is_idempotent(pair: Pair[LocalDaemon]) -> None:
+async def test_revoking_write_permission_fails_the_handoff_on_both_sender_and_receiver(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -251,7 +251,7 @@ async def test_revoking_a_grant_fails_both_its_sender_and_its_receiver_and_is_id
         assert await all_free(pair.target)
 
 
-async def test_cancelling_a_waiter_does_not_affect_the_grant(pair: Pair[LocalDaemon]) -> None:
+async def test_incoming_transfer_still_completes_after_a_call_waiting_for_it_is_cancelled(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -265,7 +265,7 @@ async def test_cancelling_a_waiter_does_not_affect_the_grant(pair: Pair[LocalDae
         assert await decode.await_grant(ticket) == ticket.grant.blocks
 
 
-async def test_aborting_a_push_fails_the_grant_and_frees_both_sides(pair: Pair[LocalDaemon]) -> None:
+async def test_cancelling_a_send_fails_the_receive_and_frees_the_blocks_on_both_sides(pair: Pair[LocalDaemon]) -> None:
     async with (
         Worker(pair.source.socket_dir, worker_info()) as prefill,
         Worker(pair.target.socket_dir, worker_info()) as decode,
@@ -301,7 +301,9 @@ async def test_blocks_released_during_a_push_are_freed_only_after_it(pair: Pair[
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
-async def test_target_killed_during_a_push_fails_it_and_serves_after_its_restart(path: str, tmp_path: FilePath) -> None:
+async def test_handoff_fails_if_the_receiving_sidecar_is_killed_and_a_new_one_succeeds_after_its_restart(
+    path: str, tmp_path: FilePath
+) -> None:
     async with processes(tmp_path, f"--path={path}") as pair, Worker(pair.source.socket_dir, worker_info()) as prefill:
         async with Worker(pair.target.socket_dir, worker_info()):
             ticket = await pair.target.open_grant("r", 9)
@@ -342,7 +344,7 @@ async def test_push_to_another_kv_layout_or_model_is_refused_with_the_differing_
                 await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(9, 9))
 
 
-async def test_invalid_worker_attachments_and_grants_are_refused(
+async def test_sidecar_refuses_invalid_requests_to_attach_a_worker_or_to_transfer_kv(
     pair: Pair[LocalDaemon], caplog: pytest.LogCaptureFixture
 ) -> None:
     daemon = pair.target

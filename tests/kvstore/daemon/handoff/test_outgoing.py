@@ -225,7 +225,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_push_sends_only_the_pages_within_its_grant_and_returns_the_handoff_report(world: World) -> None:
+async def test_outgoing_transfer_sends_only_the_requested_pages_and_returns_its_report(world: World) -> None:
     world.engine.handoff.room.set()
     spans = [PagesReady(0, 1, 0, 4), PagesReady(0, 1, 2, 4), PagesReady(1, 1, 8, 100)]
     assert await world.carry(*spans, None) == REPORT
@@ -274,7 +274,7 @@ async def test_hand_off_with_a_full_queue_is_retried_and_delays_no_other(world: 
 
 
 @pytest.mark.parametrize("how", ["cancel", "release", "worker_left", "engine", "nonsense", "doorbell"])
-async def test_blocks_of_an_ended_push_are_freed_only_once_it_has_quiesced(world: World, how: str) -> None:
+async def test_blocks_of_an_aborted_send_are_freed_only_after_the_transport_stops_reading_them(world: World, how: str) -> None:
     world.engine.handoff.room.set()
     push = world.carry(PagesReady(0, 1, 4, 6))
     await until(lambda: world.engine.handoff.taken)
@@ -316,7 +316,7 @@ async def test_blocks_of_an_ended_push_are_freed_only_once_it_has_quiesced(world
     ("failure", "raised"),
     [(PeerUnavailableError("no", where=Where(path=Path.SHM)), PeerUnavailableError), (OSError("x"), OSError)],
 )
-async def test_a_hand_off_that_fails_to_open_is_recorded_and_holds_nothing(
+async def test_handoff_that_fails_to_start_records_its_error_and_leaks_no_blocks(
     world: World, failure: Exception, raised: type[Exception]
 ) -> None:
     world.engine.failure = failure
@@ -370,7 +370,7 @@ class Restless:
         return False
 
 
-async def test_invalid_page_announcement_fails_its_push_but_not_the_next_one(world: World) -> None:
+async def test_invalid_layer_range_from_a_worker_fails_its_handoff_but_not_the_next_one(world: World) -> None:
     for span in (
         PagesReady(2, 1, 0, 10),
         PagesReady(0, 3, 0, 10),
@@ -401,7 +401,7 @@ async def test_corrupt_doorbell_ring_is_reported_once_and_later_handoffs_are_ref
     assert isinstance(error, ProtocolError)
 
 
-async def test_a_hand_off_that_breaks_while_the_worker_computes_ends_the_push_at_once(world: World) -> None:
+async def test_outgoing_transfer_fails_at_once_if_the_peer_dies_during_the_prefill(world: World) -> None:
     world.engine.handoff.fall_quiet()
     push = world.carry()
     await turns()
@@ -479,7 +479,7 @@ async def test_many_silent_peers_do_not_delay_hand_offs_to_connected_ones(world:
     assert await asyncio.gather(*waiting) == [REPORT] * len(waiting)
 
 
-async def test_aborting_twice_ends_the_push_once(world: World) -> None:
+async def test_outgoing_transfer_aborted_twice_ends_once_with_the_first_error(world: World) -> None:
     push = world.carry()
     await turns()
     world.pushes.worker_left(CancelledByCallerError("first"))

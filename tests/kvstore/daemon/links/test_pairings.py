@@ -4,7 +4,7 @@ from kvferry.common.protocol.links import Probe
 from kvferry.kvstore.daemon.links.pairings import Pairings
 
 
-def test_rail_is_retried_soon_after_its_first_failures_and_then_rarely():
+def test_rdma_port_that_never_reached_a_peer_is_probed_again_with_backoff():
     pairings = Pairings()
     pairings.record("peer", "a2", "b2", 0)
     probed_at = []

@@ -75,7 +75,7 @@ async def test_cli_probes_sidecars_that_have_no_router_or_engine(tmp_path, capsy
         assert "--daemon" in (await run_cli(capsys, f"--daemon={nodes[0].control}"))[1]
 
 
-async def test_tcp_streams_move_off_an_avoided_rail_and_return_when_it_is_allowed_again(tmp_path):
+async def test_tcp_connections_leave_a_source_address_while_it_is_marked_to_be_avoided(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         sender, receiver = [await cluster.sidecar(name, path=TCP, data_from=",".join(RAILS)) for name in "pd"]
         prefill, decode = [await cluster.engine(name, 2) for name in "pd"]

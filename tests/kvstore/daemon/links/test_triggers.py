@@ -42,7 +42,7 @@ def test_late_thread_wake_up_counts_as_cpu_starvation(tmp_path, monkeypatch):
         assert read().stalled > 0.9
 
 
-def test_traffic_is_summed_over_a_peers_pools_and_a_counter_reset_is_not_taken_for_a_slow_link():
+def test_traffic_counter_reset_is_not_mistaken_for_a_slow_link():
     watch = TrafficWatch()
 
     def sample(now, nbytes, seconds):
@@ -68,7 +68,7 @@ def test_slow_transfers_trigger_a_bounded_number_of_probes_of_monitored_peers_on
     assert 20 <= len(rails) - rails.count("") <= 25
 
 
-def test_rail_is_reported_as_faulty_only_while_it_is_expected_to_reach_the_peer():
+def test_rdma_port_is_reported_as_faulty_only_while_it_is_expected_to_reach_the_peer():
     pairings = Pairings()
     assert pairings.list_rails("d", ["a", "b", "c"], ["a", "b"], 0) == ["a", "b", "c"]
     pairings.record("d", "a", "a", 0)
@@ -79,7 +79,7 @@ def test_rail_is_reported_as_faulty_only_while_it_is_expected_to_reach_the_peer(
     assert pairings.list_rails("d", ["b", "c"], ["a", "b", "c"], 700) == ["b", "c"]
 
 
-def test_a_peer_that_restarts_without_rdma_has_no_dead_rails():
+def test_rdma_paths_to_a_peer_are_forgotten_when_it_restarts_without_rdma():
     pairings = Pairings()
     pairings.record("d", "a", "a", 0)
     for incarnation, rails in (("1", ["a"]), ("2", [])):

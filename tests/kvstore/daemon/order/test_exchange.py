@@ -83,7 +83,7 @@ def delete(order, heads):
         order.record(order.deletes, head, order.clock.stamp(), next(order.origins))
 
 
-async def test_changes_reach_all_peers_after_their_origin_has_died(fleet):
+async def test_deletes_and_erases_reach_all_sidecars_even_if_the_one_that_made_them_dies(fleet):
     def has_all(order):
         return len(order.floors) == 5 and all(map(order.find_change, HEADS[:30]))
 
@@ -125,7 +125,7 @@ async def start_holder(fleet, name):
     return order
 
 
-async def test_sidecar_misses_deletes_only_if_it_is_away_for_longer_than_the_log_covers(fleet):
+async def test_restarted_sidecar_catches_up_on_deletes_unless_its_peers_have_dropped_them_from_their_logs(fleet):
     order = await fleet.start("a")
     holders = [await start_holder(fleet, name) for name in "bc"]
     await delete_in_batches(order, HEADS[: 2 * CAPACITY], holders)
@@ -144,7 +144,7 @@ async def test_sidecar_misses_deletes_only_if_it_is_away_for_longer_than_the_log
     assert all(map(order.deletes.find, HEADS[-CAPACITY + 4 :])), "the old log of b has pushed out newer changes"
 
 
-async def test_both_sides_distrust_old_values_after_a_partition_that_outlasts_the_change_log(fleet):
+async def test_both_sidecars_detect_missed_deletes_if_their_change_logs_overflow_during_a_partition(fleet):
     sides = [await start_holder(fleet, name) for name in "ab"]
     fleet.unreachable = {"a"}
     parted_at = sides[0].clock.stamp()
@@ -155,7 +155,9 @@ async def test_both_sides_distrust_old_values_after_a_partition_that_outlasts_th
 
 
 @pytest.mark.parametrize("interruption", ["restart", "new names", "forgotten peers"])
-async def test_long_partition_is_detected_even_if_the_sides_have_forgotten_each_other(fleet, interruption):
+async def test_sidecars_detect_missed_deletes_after_a_long_partition_even_if_they_restart_or_lose_their_peer_lists(
+    fleet, interruption
+):
     sides = [await start_holder(fleet, name) for name in "ab"]
     await delete_in_batches(sides[0], HEADS[:8], sides[1:])
     fleet.unreachable = {"a", "a2"}
@@ -175,7 +177,7 @@ async def test_long_partition_is_detected_even_if_the_sides_have_forgotten_each_
     await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")
 
 
-async def test_restarted_and_new_sidecars_do_not_assume_missed_deletes_just_because_the_change_logs_have_wrapped(fleet):
+async def test_starting_sidecar_does_not_assume_it_missed_deletes_when_old_delete_records_were_overwritten(fleet):
     sides = [await start_holder(fleet, name) for name in "ab"]
     await delete_in_batches(sides[0], HEADS[: 2 * CAPACITY], sides[1:])
     await delete_in_batches(sides[1], HEADS[2 * CAPACITY : 4 * CAPACITY], sides[:1])

@@ -45,7 +45,7 @@ def grants(windows, settled):
     return DeviceGrants(identity, DataEndpoint("h", "", "h:1"), GrantNumbers(Random(0)), SystemClock(), windows, settled.append)
 
 
-def test_complete_grant_ends_once_its_write_window_has_quiesced(grants, settled):
+def test_receive_into_gpu_memory_completes_only_once_the_peer_can_no_longer_write(grants, settled):
     grant = grants.receive(WANTED)
     grants.arrived(grant.grant, grant.epoch, PagesReady(0, CACHE.layers, 0, 8), 2 * CACHE.block_bytes)
     assert (grants.conclude(grant), settled, grant.checksum_every) == (False, [], 0)
@@ -56,7 +56,7 @@ def test_complete_grant_ends_once_its_write_window_has_quiesced(grants, settled)
 
 
 @pytest.mark.parametrize("event", ["revoke", "peer_failed"])
-def test_failed_grant_keeps_its_blocks_until_its_write_window_has_quiesced(grants, settled, event):
+def test_blocks_of_a_failed_incoming_transfer_stay_reserved_until_the_peer_can_no_longer_write_them(grants, settled, event):
     grant = grants.receive(WANTED)
     getattr(grants, event)(grant.grant, grant.epoch, CancelledByCallerError("aborted"))
     assert (grants.conclude(grant), settled) == (False, [])
@@ -68,14 +68,14 @@ def test_failed_grant_keeps_its_blocks_until_its_write_window_has_quiesced(grant
         grants.conclude(grant)
 
 
-def test_revoked_grant_of_gpu_blocks_ends_at_once_if_no_peer_is_writing_to_them(grants, windows, settled):
+def test_cancelled_transfer_into_gpu_blocks_ends_at_once_if_no_peer_is_writing_to_them(grants, windows, settled):
     windows.has_writer = False
     grant = grants.receive(WANTED)
     grants.revoke(grant.grant, grant.epoch, CancelledByCallerError("aborted"))
     assert settled == [grant.grant]
 
 
-def test_closing_fails_all_grants_once_their_queue_pairs_are_destroyed(grants, settled):
+def test_shutdown_fails_incoming_gpu_transfers_only_after_their_queue_pairs_are_destroyed(grants, settled):
     grant = grants.receive(WANTED)
     grants.close(error := PeerUnavailableError("recalled"))
     with pytest.raises(PeerUnavailableError, match="recalled"):
@@ -91,6 +91,6 @@ def test_closing_fails_all_grants_once_their_queue_pairs_are_destroyed(grants, s
 @pytest.mark.parametrize(
     "change", [{"blocks": (7, 7)}, {"blocks": (7,)}, {"blocks": (7, CACHE.blocks)}, {"cached_tokens": 8}, {"cached_tokens": 1}]
 )
-def test_grant_for_invalid_gpu_blocks_is_refused(grants, change):
+def test_request_to_receive_kv_into_invalid_gpu_blocks_is_refused(grants, change):
     with pytest.raises(ProtocolError, match="cannot be received"):
         grants.receive(replace(WANTED, **change))

@@ -22,7 +22,7 @@ PAGES, BRANCH_PAGES = (stores.compute_keys(text, fingerprint=HICACHE) for text i
 QUERY = {"token_ids": list(TEXT.encode())}
 
 
-def test_keys_of_extra_hicache_pools_keep_their_stored_format():
+def test_block_keys_of_a_hicache_sliding_window_pool_stay_compatible_with_stored_data():
     keys = ExtraKeys("swa", 2).derive([BlockKey(bytes(range(16)))])
     assert [key.hex() for key in keys] == ["283828c548d1706f6f6c0a0b0c0d0e0f", "293828c548d1706f6f6c0a0b0c0d0e0f"]
 

@@ -68,7 +68,7 @@ def test_write_that_one_rank_abandons_caches_nothing_and_its_blocks_are_not_reus
 
 
 @pytest.mark.parametrize("num_leaving", [1, 2])
-def test_blocks_of_a_frozen_writer_stay_in_quarantine(ranks, monkeypatch, num_leaving):
+def test_blocks_of_a_disconnected_writer_are_not_reused_until_it_unmaps_the_pool(ranks, monkeypatch, num_leaving):
     frozen = {ranks[0].attached.membership}
     monkeypatch.setattr(Mappings, "is_mapped", lambda _, membership: membership in frozen)
     reserve(ranks[0], 0)

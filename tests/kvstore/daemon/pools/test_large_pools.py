@@ -60,7 +60,7 @@ def slow_host(monkeypatch):
 
 
 @pytest.mark.parametrize("pool", ["primary", "store"])
-async def test_vllm_and_probes_wait_while_the_sidecar_allocates(tmp_path, slow_host, pool):
+async def test_vllm_waits_and_the_sidecar_is_healthy_but_not_ready_while_it_allocates_its_pool(tmp_path, slow_host, pool):
     sizes = {"pool_bytes": 2 * MIB} if pool == "primary" else {"pool_bytes": MIB, "store_bytes": 2 * MIB}
     config = DaemonConfig(node="n", socket_dir=tmp_path / "s", metrics_listen=f"127.0.0.1:{free_port()}", **sizes)
     stop = asyncio.Event()

@@ -50,9 +50,7 @@ async def require_hit(reader, writer):
         for order in (bench.LAYER_MAJOR, bench.BLOCK_MAJOR)[: 2 - bool(model.layer_dims)]
     ],
 )
-async def test_device_copy_to_the_store_pool_needs_at_most_twice_as_many_copy_descriptors_as_one_to_the_staging_pool(
-    model, order, monkeypatch
-):
+async def test_storing_gpu_blocks_takes_at_most_twice_as_many_dma_copies_as_staging_them_for_a_handoff(model, order, monkeypatch):
     monkeypatch.setattr(bench.CountingDevice, "pin_chunk_bytes", 1 << 60)  # One edge would outweigh so small a copy.
     layout = bench.MODELS[model]
     layout = replace(layout, layers=4, layer_dims=layout.layer_dims[:4], layer_order=layout.layer_order[:4])
@@ -76,7 +74,7 @@ async def test_disk_and_object_tiers_are_readable_by_pools_with_another_axis_ord
         await require_hit(reader, writer)
 
 
-async def test_engine_of_an_earlier_release_gets_a_pool_only_in_its_own_axis_order(tmp_path):
+async def test_engine_of_an_earlier_release_attaches_only_to_a_pool_with_the_same_kv_axis_order(tmp_path):
     old = replace(worker_info(Role.STORE, WHOLE), target="engine", engine_id="old")
     async with cluster_in(tmp_path) as cluster:
         node = await cluster.sidecar("a", store_bytes=STORE_BYTES)

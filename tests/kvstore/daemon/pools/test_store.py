@@ -92,7 +92,7 @@ def all_free(store: Store) -> bool:
     return store.counts().free == LAYOUT.blocks
 
 
-def test_grant_holds_its_blocks_until_the_worker_adopts_them(world: World) -> None:
+def test_blocks_for_an_incoming_transfer_stay_reserved_until_the_worker_takes_them_over(world: World) -> None:
     grant = world.open(tokens=6)
     assert (len(grant.blocks), grant.cached_tokens) == (2, 0)
     assert world.store.counts() == PoolCounts(free=6, owned=2, leased=0, quarantined=0)
@@ -114,7 +114,7 @@ def verifying(world: World, verify: Verify) -> Store:
     return Store(LAYOUT, FINGERPRINT, GrantNumbers(Random(1)), world.clock, world.windows, REGION, world.settled.append, verify)
 
 
-def test_router_without_checksum_support_gets_a_grant_without_checksums(world: World) -> None:
+def test_incoming_transfer_requires_no_checksums_if_the_router_does_not_support_them(world: World) -> None:
     """A router from before them: its hand-offs would wait for checksums until their deadline."""
     store = verifying(world, Verify.SAMPLED)
     old, new = (OpenGrant(RequestId(name), 6, (), 10.0, keeps_checksums=name == "new") for name in ("old", "new"))
@@ -128,7 +128,7 @@ def test_full_verification_refuses_a_router_without_checksum_support(world: Worl
     assert all_free(store)
 
 
-def test_each_grant_has_its_own_id_and_epoch(world: World) -> None:
+def test_each_incoming_transfer_has_its_own_id_and_generation_number(world: World) -> None:
     first = world.open("a")
     second = world.open("b")
     assert first.grant != second.grant
@@ -150,7 +150,7 @@ def test_a_cached_prefix_is_shared_and_not_transferred(world: World) -> None:
     assert world.store.adopt(grant.grant, grant.epoch) == grant.blocks
 
 
-def test_blocks_that_may_lack_pages_outside_a_sliding_window_are_not_shared() -> None:
+def test_blocks_that_may_lack_kv_outside_the_sliding_window_are_not_reused_by_other_requests() -> None:
     """A shorter prompt would look at pages that no hand-off has brought."""
     clock = ManualClock(100.0)
     layout = replace(LAYOUT, windows=(0, 4))
@@ -161,14 +161,14 @@ def test_blocks_that_may_lack_pages_outside_a_sliding_window_are_not_shared() ->
     assert store.acquire(OwnerId("p"), KEYS[:3], 3).cached_blocks == 0
 
 
-def test_grant_does_not_reuse_a_cached_block_for_the_partly_filled_last_block_of_its_prompt(world: World) -> None:
+def test_incoming_transfer_does_not_reuse_a_cached_block_for_its_prompts_partial_last_block(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     grant = world.open(tokens=6, keys=KEYS[:2])
     assert grant.cached_tokens == 4
 
 
-def test_grant_for_a_fully_cached_prompt_completes_without_a_transfer(world: World) -> None:
+def test_receiving_a_fully_cached_prompt_completes_without_a_transfer(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     grant = world.open(tokens=8, keys=KEYS[:2])
@@ -176,7 +176,7 @@ def test_grant_for_a_fully_cached_prompt_completes_without_a_transfer(world: Wor
     assert world.store.adopt(grant.grant, grant.epoch) == grant.blocks
 
 
-def test_second_grant_for_a_request_and_grants_that_do_not_fit_are_refused_without_leaking_blocks(world: World) -> None:
+def test_duplicate_or_oversized_incoming_transfer_is_refused_without_leaking_blocks(world: World) -> None:
     grant = world.open("r")
     with pytest.raises(ProtocolError, match="holds blocks already"):
         world.open("r")
@@ -200,7 +200,7 @@ def bytes_of(grant: Grant) -> set[int]:
     return found
 
 
-def test_write_window_covers_the_uncached_pages_until_the_last_one_arrives(world: World) -> None:
+def test_peer_may_write_only_uncached_pages_and_only_until_the_last_one_arrives(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 1).blocks, KEYS[:1])
     grant = world.open(tokens=9, keys=KEYS[:1])
@@ -213,14 +213,14 @@ def test_write_window_covers_the_uncached_pages_until_the_last_one_arrives(world
     assert world.windows.closed == [grant.grant]
 
 
-def test_grant_for_a_fully_cached_prompt_opens_no_memory_to_remote_writes(world: World) -> None:
+def test_receiving_a_fully_cached_prompt_opens_no_memory_to_remote_writes(world: World) -> None:
     owner = OwnerId("w/prefill")
     world.store.seal(owner, world.store.acquire(owner, (), 2).blocks, KEYS[:2])
     world.open(tokens=8, keys=KEYS[:2])
     assert world.windows.open == {}
 
 
-def test_a_grant_is_not_complete_before_its_write_window_has_quiesced(world: World) -> None:
+def test_incoming_transfer_completes_only_once_no_write_can_still_modify_its_blocks(world: World) -> None:
     world.windows.landing = True
     grant = world.open()
     world.arrive(grant)
@@ -256,7 +256,7 @@ ENDS = pytest.mark.parametrize("end", ["revoke", "release", "expire", "worker_le
 
 
 @ENDS
-def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(world: World, end: str) -> None:
+def test_blocks_of_a_failed_incoming_transfer_are_not_freed_until_writes_in_flight_have_ended(world: World, end: str) -> None:
     world.windows.landing = True
     grant = world.open(tokens=6)
     end_it(world, grant, end)
@@ -278,19 +278,19 @@ def test_blocks_of_an_ended_grant_are_held_until_its_write_window_has_quiesced(w
 
 
 @ENDS
-def test_blocks_of_an_ended_grant_are_freed_at_once_if_no_write_is_in_flight(world: World, end: str) -> None:
+def test_blocks_of_an_ended_incoming_transfer_are_freed_at_once_if_no_write_is_in_flight(world: World, end: str) -> None:
     grant = world.open(tokens=6)
     end_it(world, grant, end)
     assert world.settled == [grant.grant]
     assert all_free(world.store)
 
 
-def test_revoking_an_unknown_grant_is_no_error(world: World) -> None:
+def test_aborting_an_unknown_incoming_transfer_does_nothing(world: World) -> None:
     world.store.revoke(GrantId(5), Epoch(6), LOST)
     assert world.settled == []
 
 
-def test_worker_cannot_extend_or_cache_the_blocks_of_a_grant_that_is_still_pending(world: World) -> None:
+def test_worker_cannot_extend_or_cache_a_requests_blocks_while_their_kv_is_still_being_received(world: World) -> None:
     grant = world.open()
     owner = decode_owner(grant.request)
     with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
@@ -299,7 +299,7 @@ def test_worker_cannot_extend_or_cache_the_blocks_of_a_grant_that_is_still_pendi
         world.store.seal(owner, grant.blocks[:1], KEYS[:1])
 
 
-def test_error_of_an_expired_grant_has_the_elapsed_time(world: World) -> None:
+def test_timeout_error_of_an_incoming_transfer_states_the_elapsed_time(world: World) -> None:
     grant = world.open(seconds=2.5)
     world.clock.advance(2.5)
     world.store.expire()
@@ -307,7 +307,7 @@ def test_error_of_an_expired_grant_has_the_elapsed_time(world: World) -> None:
         world.store.adopt(grant.grant, grant.epoch)
 
 
-def test_grant_with_an_infinite_timeout_still_expires_within_an_hour(world: World) -> None:
+def test_incoming_transfer_with_an_infinite_timeout_still_frees_its_blocks_within_an_hour(world: World) -> None:
     world.open(seconds=float("inf"))
     world.clock.advance(3600)
     world.store.expire()
@@ -330,7 +330,9 @@ def test_worker_exit_frees_all_blocks_but_those_that_a_peer_still_reads(world: W
     assert all_free(world.store)
 
 
-def test_quarantine_is_reported_with_its_grant_when_it_begins_and_ends(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_blocks_of_an_aborted_transfer_are_reported_as_quarantined_until_its_writes_stop(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO", "kvferry.kvstore.daemon.pools.ledger")
     quick = world.open("quick")
     world.store.revoke(quick.grant, quick.epoch, LOST)
@@ -349,7 +351,7 @@ def test_quarantine_is_reported_with_its_grant_when_it_begins_and_ends(world: Wo
     assert all("the worker left" in line for line in (entered, left))
 
 
-def test_error_of_a_failed_grant_is_forgotten_after_many_later_failures(world: World) -> None:
+def test_error_of_a_failed_incoming_transfer_is_forgotten_after_many_later_failures(world: World) -> None:
     first = last = world.open("first")
     world.store.revoke(first.grant, first.epoch, LOST)
     for i in range(1100):
@@ -369,7 +371,7 @@ def ask_for(seconds: float, world: World, request: str) -> None:
         world.clock.advance(0.1)
 
 
-def test_grant_is_preempted_to_free_blocks_for_a_prefill_that_may_be_deadlocked_with_it(world: World) -> None:
+def test_blocks_reserved_for_incoming_kv_are_preempted_for_a_possibly_deadlocked_prefill(world: World) -> None:
     grant = world.open("b", tokens=20)
     ask_for(DEADLOCK_SECONDS, world, "a")
     assert world.settled == []
@@ -382,7 +384,7 @@ def test_grant_is_preempted_to_free_blocks_for_a_prefill_that_may_be_deadlocked_
     assert len(world.store.acquire(prefill_owner(RequestId("a")), (), 5).blocks) == 5
 
 
-def test_request_that_has_waited_long_for_blocks_preempts_any_grant(world: World) -> None:
+def test_request_that_has_waited_too_long_for_free_blocks_preempts_an_incoming_transfer(world: World) -> None:
     """The ids may say otherwise, where requests wait for others in an engine's queue."""
     grant = world.open("a", tokens=20)
     ask_for(3 * DEADLOCK_SECONDS, world, "b")
@@ -393,7 +395,7 @@ def test_request_that_has_waited_long_for_blocks_preempts_any_grant(world: World
     assert grant.grant in world.settled
 
 
-def test_grant_is_preempted_for_a_waiting_prefill_if_the_other_blocks_are_pinned(world: World) -> None:
+def test_incoming_transfer_is_preempted_for_a_waiting_prefill_if_the_other_blocks_are_pinned(world: World) -> None:
     before = prefill_owner(RequestId("before"))
     world.store.seal(before, world.store.acquire(before, (), 3).blocks, KEYS[:3])
     world.store.release(before)
@@ -408,7 +410,7 @@ def test_grant_is_preempted_for_a_waiting_prefill_if_the_other_blocks_are_pinned
 
 
 @pytest.mark.parametrize("why", ["its request comes first", "pages arrived", "nobody insists"])
-def test_grant_is_not_preempted_unless_it_may_cause_a_deadlock(world: World, why: str) -> None:
+def test_incoming_transfer_is_not_preempted_unless_its_reserved_blocks_may_cause_a_deadlock(world: World, why: str) -> None:
     grant = world.open("a" if why == "its request comes first" else "c", tokens=20)
     if why == "pages arrived":
         world.arrive(grant, PagesReady(0, 1, 0, 4))

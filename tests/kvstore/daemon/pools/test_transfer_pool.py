@@ -44,7 +44,7 @@ def receive(pool, seconds=60.0, block=0):
     return pool.receive(Receive(f"r{block}", LAYOUT.block_tokens, (block,), 0, seconds))
 
 
-async def test_grant_callback_runs_on_the_completing_thread_without_waking_the_event_loop(pool):
+async def test_callback_runs_on_the_thread_that_ends_an_incoming_transfer_without_waking_the_event_loop(pool):
     grants = [receive(pool, block=block) for block in range(2)]
     threads = []
     for grant in grants:
@@ -63,7 +63,7 @@ async def test_grant_callback_runs_on_the_completing_thread_without_waking_the_e
     wake.assert_not_called()
 
 
-async def test_revoked_grant_keeps_its_blocks_in_quarantine_until_its_writes_have_stopped(pool):
+async def test_blocks_of_a_cancelled_incoming_transfer_are_not_reused_until_the_senders_writes_have_stopped(pool):
     store = pool.generation.store
     grant = receive(pool)
     store._ledger.windows.close_window.return_value = False
@@ -84,7 +84,7 @@ async def test_receive_into_invalid_blocks_is_refused_and_holds_no_blocks(pool, 
     assert not pool.status().holdings
 
 
-async def test_grant_expiry_task_is_woken_only_by_a_grant_with_an_earlier_deadline(pool):
+async def test_new_receive_wakes_the_timeout_task_only_if_it_expires_before_the_next_check(pool):
     store = pool.generation.store
     with mock.patch.object(store, "expire", wraps=store.expire) as expire:
         receive(pool)
@@ -96,7 +96,7 @@ async def test_grant_expiry_task_is_woken_only_by_a_grant_with_an_earlier_deadli
             await pool.incoming.await_grant(grant.grant, grant.epoch)
 
 
-async def test_worker_detach_runs_session_end_callbacks_once_before_it_fails_the_grants(pool):
+async def test_worker_detach_runs_session_end_callbacks_once_and_then_fails_pending_receives(pool):
     events = []
     session = pool.session
     pool.incoming.watch(receive(pool).grant, lambda: events.append("grant failed"))

@@ -27,7 +27,7 @@ def read(demand: HotPrefixTracker, reader: str, text: str, now: float, had: int 
     return hot.keys[-1].decode() if hot else None
 
 
-def test_prefix_shared_by_three_peer_reads_becomes_hot_and_its_read_count_restarts() -> None:
+def test_prefix_is_reported_as_hot_after_every_third_read_by_peers() -> None:
     demand = HotPrefixTracker()
     assert read(demand, "a", "systemA", 0.0) is None
     assert read(demand, "b", "systemB1", 1.0) is None
@@ -49,7 +49,7 @@ def test_prefix_on_a_busy_node_becomes_hot_sooner() -> None:
     assert read(demand, "b", "abc", 0.0) == "abc"
 
 
-def test_prefix_that_reading_peers_already_have_does_not_count_toward_replication() -> None:
+def test_peer_reads_do_not_trigger_replication_of_a_prefix_that_those_peers_already_have() -> None:
     """Each goes on with another chat, and all have the system prompt."""
     demand = HotPrefixTracker()
     assert not any(read(demand, name, "system" + name * 9, 0.0, had=6) for name in "abcdefgh")

@@ -196,7 +196,9 @@ async def test_blocks_that_a_peer_has_lost_are_recomputed(tmp_path: FilePath) ->
         assert (await here.status()).reads == (ReadCount("complete", Path.SHM, 1, 3),)
 
 
-async def test_blocks_are_recomputed_if_the_readers_grant_is_revoked(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fetch_from_a_peer_is_a_cache_miss_if_its_write_access_to_the_destination_is_revoked(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lend = ReadServer.lend
 
     async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
@@ -258,7 +260,9 @@ async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypat
         assert (await here.status()).reads == (ReadCount("deadline_exceeded", None, 1, 0),)
 
 
-async def test_a_hung_peer_does_not_affect_the_estimates_of_others(tmp_path: FilePath, hangs: set[str]) -> None:
+async def test_hung_peer_does_not_make_reads_from_healthy_peers_look_slower_than_recomputing(
+    tmp_path: FilePath, hangs: set[str]
+) -> None:
     """However fast the model: what is faster to read from those that answer is read at once."""
     hangs.add("hangs")
     async with (
@@ -341,7 +345,9 @@ def take_apart(here: LocalDaemon, *others: Control) -> None:
 
 
 @pytest.mark.parametrize("known", [(8, 8), (3, 8)], ids=["two replicas", "one has the first part"])
-async def test_stripes_are_read_from_several_peers_at_once(tmp_path: FilePath, known: tuple[int, int]) -> None:
+async def test_different_parts_of_a_prefix_are_read_from_several_peers_at_once(
+    tmp_path: FilePath, known: tuple[int, int]
+) -> None:
     async with (
         daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
         Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,
@@ -362,7 +368,9 @@ async def test_stripes_are_read_from_several_peers_at_once(tmp_path: FilePath, k
 
 
 @pytest.mark.parametrize("hanging", ["a", "b"])
-async def test_stripe_of_a_hung_peer_is_read_from_another(tmp_path: FilePath, hanging: str, hangs: set[str]) -> None:
+async def test_blocks_requested_from_a_hung_peer_are_read_from_another_peer(
+    tmp_path: FilePath, hanging: str, hangs: set[str]
+) -> None:
     async with (
         daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
         Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,

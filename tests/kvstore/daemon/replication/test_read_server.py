@@ -179,7 +179,7 @@ async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
     assert node.last_generation.store.counts().free == BLOCKS
 
 
-async def test_peer_read_of_a_prompts_last_blocks_does_not_get_its_first_blocks_evicted_before_them(
+async def test_prefix_is_still_evicted_from_its_end_after_a_peer_reads_only_its_last_blocks(
     node: CachePool, engine: FakeEngine
 ) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
@@ -251,7 +251,9 @@ async def test_peer_read_is_answered_without_the_disk_blocks_if_the_disk_hangs(n
 
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
-async def test_peer_read_does_not_use_the_disk_without_an_identified_attached_worker(node: CachePool, why: str) -> None:
+async def test_peer_read_skips_the_disk_if_no_worker_is_attached_or_the_engine_allocates_the_blocks(
+    node: CachePool, why: str
+) -> None:
     never = disk(node, 4)
     attendance = node.session_or_none
     assert attendance is not None

@@ -57,7 +57,7 @@ def test_deleted_blocks_stay_gone_after_a_restart(worker, attach):
     assert worker.probe(KEYS + OTHER) == expected
 
 
-def test_prefetch_restores_blocks_without_holding_them_or_counting_a_cache_lookup(worker):
+def test_prefetch_loads_blocks_into_memory_without_reserving_them_or_counting_a_cache_lookup(worker):
     prefetch(worker, KEYS)
     wait_until(lambda: worker.count_in_memory(KEYS) == 6 and not worker.owners())
     assert worker.status().namespaces == ()

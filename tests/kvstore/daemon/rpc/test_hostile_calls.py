@@ -232,7 +232,7 @@ async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed
         assert "Traceback" not in target.log.read_text()
 
 
-async def test_prefill_only_worker_refuses_grants(tmp_path: FilePath) -> None:
+async def test_sidecar_of_a_prefill_only_worker_refuses_to_reserve_blocks_for_incoming_kv(tmp_path: FilePath) -> None:
     async with scene(tmp_path, 0) as world:
         with pytest.raises(WrongRoleError):
             await world.source.open_grant("r", 4)

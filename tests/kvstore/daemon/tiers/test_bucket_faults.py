@@ -78,7 +78,7 @@ def test_an_expired_object_of_a_prefix_in_use_is_uploaded_again(server, start_wo
     assert read(start_worker(), keys) == len(keys)
 
 
-def test_only_old_objects_of_a_prefix_in_use_are_renewed(server, start_worker):
+def test_reading_a_prefix_from_the_bucket_refreshes_only_its_old_objects_against_expiry(server, start_worker):
     upload(start_worker(), KEYS)
     path, (content, _) = next(iter(server.objects.items()))
     server.objects[path] = (content, time.time() - 20 * 3600)

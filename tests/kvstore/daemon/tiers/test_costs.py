@@ -38,7 +38,7 @@ def test_slow_peer_is_eventually_tried_again() -> None:
     assert slow.reading(PEER) < slow.computing()
 
 
-def test_slow_peer_does_not_affect_others_and_its_estimate_is_eventually_dropped() -> None:
+def test_read_time_is_estimated_per_peer_and_old_peers_are_forgotten() -> None:
     slow = pace(computing=0.01, reading=0.1)
     slow.passed_over(OTHER)
     assert slow.reading(OTHER) == 0
@@ -47,7 +47,7 @@ def test_slow_peer_does_not_affect_others_and_its_estimate_is_eventually_dropped
     assert slow.reading(PEER) == 0
 
 
-def test_decoded_blocks_do_not_affect_the_compute_estimate() -> None:
+def test_blocks_filled_during_decode_do_not_affect_the_prefill_time_estimate() -> None:
     made = pace(computing=0.01, reading=0.0)
     before = made.computing()
     made.begin(WORKER, 0.0)
@@ -72,7 +72,7 @@ def test_queued_prefill_does_not_affect_the_compute_estimate() -> None:
     assert made.computing() > 0.1, "it had the engine for itself"
 
 
-def test_prefill_timing_begun_before_a_worker_detached_does_not_affect_the_compute_estimate() -> None:
+def test_prefill_interrupted_by_a_worker_disconnect_does_not_affect_the_prefill_time_estimate() -> None:
     made = pace(computing=0.01, reading=0.0)
     made.begin(WORKER, 5.1)
     made.worker_left()

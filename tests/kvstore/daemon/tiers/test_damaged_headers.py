@@ -42,7 +42,7 @@ def test_any_single_flipped_bit_in_a_header_is_repaired(tmp_path, run_seed):
 
 
 @pytest.mark.parametrize(("text", "bit"), [(b"1}  ", 1), (b"heads", 0), (b'token"', 2), (b"{", 3), (b"   ", 0)])
-def test_flipped_bit_in_the_structure_of_an_earlier_releases_header_is_repaired(tmp_path, text, bit):
+def test_disk_header_from_an_earlier_release_is_repaired_after_a_bit_flip_in_its_json(tmp_path, text, bit):
     (tmp_path / "index").write_bytes(flip(DESCRIPTION, DESCRIPTION.index(text), bit))
     DiskFolder(tmp_path).close()
     assert find_format(tmp_path, DESCRIPTION) == tmp_path

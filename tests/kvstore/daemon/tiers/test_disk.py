@@ -143,7 +143,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     assert made.attendance.bells.join(30)
 
 
-async def test_no_files_are_allocated_for_an_engine_that_manages_its_blocks(world: World, tmp_path: Path) -> None:
+async def test_disk_tier_creates_no_files_for_a_pool_whose_blocks_the_engine_allocates(world: World, tmp_path: Path) -> None:
     await world.stop()
     world.node.is_engine_managed = True
     world.tier = DiskTier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
@@ -152,7 +152,7 @@ async def test_no_files_are_allocated_for_an_engine_that_manages_its_blocks(worl
     assert not list(unused.iterdir())
 
 
-async def test_blocks_after_a_cached_prefix_are_restored_and_nothing_stays_held(world: World) -> None:
+async def test_restore_from_disk_caches_the_blocks_and_leaves_no_references_on_them(world: World) -> None:
     content = await world.keep(5)
     assert await world.tier.bring(KEYS[:5], 0) == 5
     held = world.store.acquire(W, KEYS[:5], 5)
@@ -230,7 +230,9 @@ async def test_eviction_waits_for_a_running_disk_read_and_also_removes_the_block
     assert world.store.counts().cached == 0
 
 
-async def test_eviction_warns_if_the_disk_may_still_have_the_blocks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eviction_raises_if_a_disk_error_may_have_left_the_blocks_on_disk(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fails(*_: object) -> None:
         raise OSError(5, "broken")
 
@@ -354,7 +356,7 @@ async def test_a_disk_that_hangs_does_not_keep_the_daemon_from_stopping(world: W
         assert await bringing == 0
 
 
-async def test_late_read_does_not_write_into_reused_blocks(world: World) -> None:
+async def test_disk_read_that_finishes_after_its_blocks_were_reallocated_does_not_overwrite_them(world: World) -> None:
     await world.keep(3)
     world.gate.open.clear()
     world.gate.reached.clear()
@@ -619,7 +621,7 @@ async def test_pinned_prefix_is_written_to_disk_at_once_and_outlasts_newer_prefi
 
 
 @pytest.mark.parametrize("is_value", [False, True])
-async def test_kv_blocks_hit_but_mutable_values_miss_while_the_disk_index_is_loading(
+async def test_disk_serves_kv_blocks_but_not_client_key_value_entries_while_its_index_is_loading(
     world: World, monkeypatch: pytest.MonkeyPatch, is_value: bool
 ) -> None:
     await world.keep(3)

@@ -9,7 +9,9 @@ from kvferry.proto.codec import api
 from tests.kvstore.daemon.conftest import WORKER, chain
 
 
-def test_blocks_are_striped_over_the_ranks_drives_and_survive_another_model(start_sidecar, attach, tmp_path, monkeypatch):
+def test_blocks_are_striped_over_the_ranks_drives_and_survive_a_switch_to_another_model_and_back(
+    start_sidecar, attach, tmp_path, monkeypatch
+):
     monkeypatch.setattr(slots, "BATCH_BYTES", 2 * 4096)
     sidecar = start_sidecar(store_bytes="64KiB", disk_dir=tmp_path / "drive{rank}", disk_bytes=8 * 4160)
     other = replace(WORKER, fingerprint=replace(WORKER.fingerprint, revision="other"))

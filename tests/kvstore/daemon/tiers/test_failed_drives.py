@@ -111,7 +111,7 @@ def test_disk_tier_recreates_its_files_if_they_are_deleted_while_it_runs(
     assert read(attach(sidecar, num_ranks=num_drives), keys) == 3
 
 
-def test_eviction_warns_that_the_failed_drive_may_have_the_blocks(worker, broken):
+def test_deleting_blocks_raises_if_a_failed_drive_may_still_have_them(worker, broken):
     broken.add("drive1")
     worker.store(chain("fails to be written", 3))
     wait_for_drives(worker, 2)
@@ -129,7 +129,7 @@ def test_disk_tier_resumes_with_one_repaired_drive_after_all_drives_have_failed(
     assert [read(worker, keys) for keys in PREFIXES] == [1, 0, 0]
 
 
-def test_the_sidecar_starts_without_its_first_drive_and_keeps_its_pins(worker, attach, broken, tmp_path):
+def test_pinned_prefixes_survive_a_sidecar_restart_with_a_failed_first_drive(worker, attach, broken, tmp_path):
     for keys in PREFIXES[:2]:
         read(worker, keys)
         pin(worker, keys, Pin.HARD)

@@ -26,7 +26,7 @@ def test_upload_concurrency_grows_to_its_memory_limit_and_shrinks_after_slow_or_
     assert uploads.size == 4
 
 
-async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch):
+async def test_next_upload_starts_as_soon_as_one_finishes_even_if_an_earlier_one_is_stalled(monkeypatch):
     monkeypatch.setattr(object_uploads, "_POLL_SECONDS", 3600.0)
     monkeypatch.setattr(window, "_TARGET_SECONDS", 3600.0)
     names = []
@@ -62,7 +62,7 @@ async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch)
     assert len(set(names)) == len(names) == 100 + 64
 
 
-def test_object_benchmark_reports_two_kv_sizes_per_token_and_removes_its_objects(tmp_path, capsys, monkeypatch):
+def test_object_store_benchmark_reports_results_for_small_and_large_kv_and_deletes_its_objects(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(bucket, "_METADATA_SECONDS", 60.0)
     monkeypatch.setattr(objects, "_READ_SECONDS", 60.0)
     assert command.run(BenchObjectsConfig(object_url=tmp_path.as_uri(), total=16 << 20, rounds=1, json=True)) == 0

@@ -177,7 +177,7 @@ async def test_damaged_object_is_not_cached_and_is_uploaded_again(tmp_path: Path
 
 @pytest.mark.parametrize("during", ["has", "read"])
 @pytest.mark.parametrize("next_model", [None, "n"])
-async def test_download_for_a_replaced_pool_is_discarded(
+async def test_download_is_discarded_if_the_worker_detaches_or_changes_model_meanwhile(
     tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch, during: str, next_model: str | None
 ) -> None:
     monkeypatch.setattr(PoolGeneration, "close", lambda _: None)

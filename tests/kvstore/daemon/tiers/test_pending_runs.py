@@ -10,7 +10,7 @@ from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from tests.kvstore.objects.test_runs import CHAINS, LAYOUT, MODEL
 
 
-async def test_cached_blocks_that_fill_an_object_are_queued_for_upload_and_their_eviction_during_the_upload_is_detected(run_seed):
+async def test_upload_queue_follows_the_cached_blocks_and_detects_evictions_during_an_upload(run_seed):
     random = Random(run_seed)
     layout = LAYOUT.sized(5 * RUN_BLOCKS * LAYOUT.block_bytes)
     store = Store(layout, MODEL, GrantNumbers(random), ManualClock(), None, 0, lambda _: None)

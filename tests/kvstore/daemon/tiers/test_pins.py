@@ -128,7 +128,7 @@ def test_unpinning_a_prefix_keeps_the_sliding_window_blocks_that_another_pinned_
     assert [worker.count_in_memory(keys) for keys in (KEYS, TAIL)] == [5, 3]
 
 
-def test_recurrent_state_on_disk_is_not_listed_as_a_prefix_or_a_branch(worker, attach):
+def test_recurrent_states_on_disk_do_not_appear_in_the_list_of_cached_prompts(worker, attach):
     store(worker, KEYS)
     store(worker, TAIL[:2], after=KEYS[2])
     store(worker, TAIL[2:], after=KEYS[-1])
@@ -151,7 +151,7 @@ def test_corrupt_lines_in_the_pin_file_lose_only_their_own_pins(worker, attach, 
     assert "corrupt lines of the pin file" in caplog.text
 
 
-def test_hard_pin_that_no_longer_fits_becomes_soft(worker, start_sidecar, attach, tmp_path):
+def test_hard_pinned_prefix_becomes_evictable_after_a_restart_with_too_small_a_pool(worker, start_sidecar, attach, tmp_path):
     store(worker, KEYS)
     pin(worker, KEYS, Pin.HARD)
     worker.close()

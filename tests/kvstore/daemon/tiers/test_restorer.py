@@ -149,7 +149,9 @@ async def test_second_request_restores_a_shared_prefix_itself_if_the_request_res
     assert len(source.asked) == 2
 
 
-async def test_slow_source_is_abandoned_at_its_timeout(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restore_from_a_slow_tier_times_out_and_keeps_the_blocks_already_restored(
+    node: CachePool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
     got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
@@ -167,7 +169,7 @@ async def test_no_storage_tier_is_queried_if_the_pool_has_no_room_for_the_reques
 
 @pytest.mark.parametrize("leaves", ["owner", "worker"])
 @pytest.mark.parametrize("answers", [True, False])
-async def test_request_that_is_released_during_a_restore_fails_at_once_and_holds_nothing(
+async def test_request_cancelled_during_a_kv_restore_fails_at_once_and_leaks_no_blocks(
     node: CachePool, monkeypatch: pytest.MonkeyPatch, leaves: str, answers: bool
 ) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)

@@ -48,7 +48,7 @@ def test_disk_blocks_of_two_tp_ranks_are_merged_into_the_original_full_blocks(ch
     assert np.array_equal(restored, pool)
 
 
-def test_second_host_of_an_engine_merges_only_the_shards_of_its_own_kv_heads():
+def test_host_of_a_multi_host_engine_assembles_blocks_only_from_the_tp_shards_with_its_kv_heads():
     host = make_shard(WHOLE.layout, 1)
     shards = [make_shard(WHOLE.layout, rank, heads=1, tp_size=4) for rank in range(4)]
     assert group_replicas(host, shards) == [[shards[2]], [shards[3]]]
@@ -59,7 +59,7 @@ def test_second_host_of_an_engine_merges_only_the_shards_of_its_own_kv_heads():
     assert (joined.reshape(-1, 2, 6) == [[2], [3]]).all()
 
 
-def test_disk_blocks_in_the_pools_own_layout_need_no_shard_merging():
+def test_disk_blocks_that_already_have_the_pools_kv_layout_are_not_treated_as_tp_shards():
     assert group_replicas(WHOLE, [replace(WHOLE, layout=replace(WHOLE.layout, blocks=7))]) == []
 
 

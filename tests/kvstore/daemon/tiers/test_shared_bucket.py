@@ -122,7 +122,7 @@ async def test_one_node_finds_the_blocks_that_another_has_computed(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS)
-async def test_sidecar_of_an_earlier_release_shares_full_size_objects_and_ignores_shorter_ones(
+async def test_earlier_release_shares_a_bucket_with_the_current_one_but_ignores_partly_filled_objects(
     tmp_path: Path, commit: str
 ) -> None:
     url = f"file://{tmp_path}/objects"

@@ -55,7 +55,7 @@ def test_simulated_lru_counts_a_repeatedly_used_block_once_and_uses_bounded_memo
     assert len(guard._starts) < 300
 
 
-def test_simulated_lru_stops_counting_its_oldest_access_once_all_its_blocks_are_accessed_again():
+def test_age_of_the_oldest_block_in_the_simulated_lru_ignores_earlier_uses_of_reused_blocks():
     guard = fill(3, num_blocks=10)
     guard.supersede(1, 10)
     guard.add_visit(4, 10)
@@ -63,9 +63,7 @@ def test_simulated_lru_stops_counting_its_oldest_access_once_all_its_blocks_are_
 
 
 @pytest.mark.parametrize(("num_gained", "num_tolerated"), [(0, SIZE / 2), (SIZE // 2, SIZE), (5 * SIZE, 1.5 * SIZE)])
-def test_eviction_falls_back_to_lru_once_it_trails_by_half_a_pool_of_hits_with_capped_credit_for_past_gains(
-    num_gained, num_tolerated
-):
+def test_adaptive_eviction_falls_back_to_lru_after_a_bounded_number_of_extra_misses(num_gained, num_tolerated):
     guard = fill(100, num_blocks=10)
     guard.count_reuse(1, num_gained, is_hit=True)
     assert count_tolerated_misses(guard, 100) == pytest.approx(num_tolerated, rel=0.05)
@@ -83,7 +81,7 @@ def test_fallback_to_lru_ends_after_enough_hits_or_new_blocks(traffic):
     assert not guard.is_behind
 
 
-def test_evicted_blocks_are_assumed_lost_for_good_unless_clients_store_half_of_their_misses_again():
+def test_policy_treats_evictions_as_permanent_unless_clients_store_enough_missed_blocks_again():
     guard = LruGuard(SIZE)
     assert guard.are_evictions_final
     guard.count_replaced(10)
@@ -93,7 +91,7 @@ def test_evicted_blocks_are_assumed_lost_for_good_unless_clients_store_half_of_t
     assert guard.are_evictions_final
 
 
-def test_guard_soon_notices_when_clients_start_or_stop_storing_the_blocks_that_they_missed():
+def test_eviction_policy_soon_detects_whether_clients_store_evicted_blocks_again_after_a_miss():
     guard = LruGuard(SIZE)
     guard.count_replaced(100 * SIZE)
     guard.count_missed(2 * SIZE)

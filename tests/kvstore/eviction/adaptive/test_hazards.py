@@ -96,7 +96,7 @@ def test_reuse_model_learns_that_a_feature_raises_reuse_for_one_kind_of_block_an
     assert min(values[0], values[3]) > 5 * max(values[1], values[2])
 
 
-def test_new_block_class_uses_the_estimates_of_the_nearest_class_and_triggers_a_refit():
+def test_new_category_of_blocks_borrows_the_reuse_estimates_of_the_nearest_one_until_the_next_fit():
     model = ReuseModel((8,))
     add_releases(model, 20, class_=1)
     add_releases(model, 20, class_=7, reuses=[(1.0, 10)])
@@ -134,7 +134,7 @@ def test_fitting_the_reuse_model_for_many_block_classes_is_spread_over_several_c
 
 
 @pytest.mark.parametrize(("num_cached", "num_sampled"), [(50, 400), (200, 100)])
-def test_reuse_model_samples_observations_so_that_its_history_spans_twice_the_cache_size(num_cached, num_sampled):
+def test_reuse_predictor_samples_fewer_block_releases_when_the_cache_is_larger(num_cached, num_sampled):
     model = ReuseModel((1,), window=100)
     releases = [model.sample_release(0, NOW, num_cached) for _ in range(400)]
     assert 400 - releases.count(-1) == pytest.approx(num_sampled, abs=2)

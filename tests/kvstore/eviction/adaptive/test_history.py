@@ -50,7 +50,7 @@ def test_prompt_is_a_next_turn_only_if_it_continues_most_of_an_earlier_one(promp
     assert history.find_class(make_keys(prompt)[-1]) == visits[-1].class_
 
 
-def test_shared_prefix_and_the_conversation_that_extends_it_have_separate_turn_counts():
+def test_reuse_is_counted_separately_for_a_shared_prefix_and_a_conversation_that_extends_it():
     history = Recorder()
     history.release("abcdefgh", 1)
     history.release("abwxyz", 11)
@@ -103,7 +103,7 @@ def test_eviction_falls_back_to_lru_after_many_misses_that_lru_would_have_avoide
     assert history.should_follow_lru != is_hit
 
 
-def test_multi_block_value_is_tracked_as_one_unit_under_its_first_block_key():
+def test_reuse_history_tracks_a_client_object_that_spans_several_blocks_as_one_entry():
     history = Recorder()
     history.expect_values()
     assert describe(history.release("abcd", 1)) == [("branch", 4, 0)]
@@ -115,9 +115,7 @@ def test_multi_block_value_is_tracked_as_one_unit_under_its_first_block_key():
 
 
 @pytest.mark.parametrize(("length", "num_between", "has_values"), [(2, 0, True), (5, 62, True), (5, 63, False), (1, 0, False)])
-def test_key_value_workload_is_detected_from_four_recent_misses_that_look_up_only_the_first_block_of_an_entry(
-    length, num_between, has_values
-):
+def test_repeated_misses_on_single_block_lookups_are_recognized_as_a_key_value_workload(length, num_between, has_values):
     history = Recorder()
     for letter in "abcd":
         assert not history.has_values
@@ -129,7 +127,7 @@ def test_key_value_workload_is_detected_from_four_recent_misses_that_look_up_onl
 
 
 @pytest.mark.parametrize(("length", "is_behind"), [(40, True), (200, False)])
-def test_missed_lookup_counts_against_adaptive_eviction_only_if_lru_would_have_hit(length, is_behind):
+def test_cache_miss_counts_as_adaptive_eviction_underperforming_only_if_lru_would_have_hit(length, is_behind):
     history = Recorder()
     history.release("a" * 20, 1)
     for now in range(2, 5):

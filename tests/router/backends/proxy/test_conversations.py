@@ -41,7 +41,7 @@ async def send_turn(router, chat, turn):
     return response.raise_for_status().json()["kvferry"]["prefill"]
 
 
-async def test_routers_without_a_directory_choose_the_same_instance_from_the_second_turn_on(start_router):
+async def test_routers_without_shared_state_send_a_conversation_to_the_same_instance_from_its_second_turn_on(start_router):
     routers = [await start_router() for _ in range(3)]
     await send_turn(routers[0], "other", 0)
     homes = Counter()

@@ -61,7 +61,7 @@ async def test_failover_gives_the_same_output_wherever_the_stream_is_cut(body):
         (COMPLETION | {"stop": "left. END", "max_tokens": 30}, False),
     ],
 )
-async def test_failover_gives_the_same_output_despite_tokens_without_text_or_a_tool_parser(body, has_tool_parser):
+async def test_failover_preserves_the_output_when_some_tokens_produce_no_text(body, has_tool_parser):
     async with start() as rig:
         rig.engine.order = [0, 1, 20, 2, 3, 21, 4, 5, 6, 7, 20, *range(8, 14), 22, 22, *range(14, 20)]
         rig.engine.has_tool_parser = has_tool_parser
@@ -78,7 +78,7 @@ async def test_stream_does_not_fail_over_if_the_engines_tool_parser_has_withheld
 
 
 @pytest.mark.parametrize("num_events", [1, 2])
-async def test_failover_that_a_reasoning_parser_prevents_is_reported_as_a_server_error(num_events):
+async def test_stream_ends_with_a_server_error_if_a_reasoning_parser_prevents_failover(num_events):
     async with start() as rig:
         rig.engine.delta_field = "reasoning"
         rig.engine.has_tool_parser = True

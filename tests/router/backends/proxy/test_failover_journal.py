@@ -24,7 +24,7 @@ def frame(payload):
         (SGLANG, b'"text":"a",%b,"matched_stop":null' % OPEN, b""),
     ],
 )
-def test_fast_path_forwards_only_chunks_with_one_event_and_no_finish_reason(dialect, choice, hidden):
+def test_stream_fast_path_accepts_only_chunks_with_one_sse_event_and_no_finish_reason(dialect, choice, hidden):
     def send(chunk):
         sent.append(chunk)
         return True
@@ -43,7 +43,7 @@ def test_fast_path_forwards_only_chunks_with_one_event_and_no_finish_reason(dial
 
 
 @pytest.mark.parametrize("body", [{}, {"return_token_ids": True}])
-def test_extracting_prompt_ids_early_changes_neither_the_output_nor_the_journal(body):
+def test_extracting_prompt_token_ids_early_changes_neither_the_stream_nor_the_tokens_saved_for_failover(body):
     event = b'data: {"choices":[{"text":"a",%b,"prompt_token_ids":[1,2,3]%b}]}\n\n' % (OPEN, IDS)
     journal = Journal(body, VLLM)
     taken = journal.take_prompt(event)
@@ -52,7 +52,7 @@ def test_extracting_prompt_ids_early_changes_neither_the_output_nor_the_journal(
     assert (journal.prompt_ids, journal.output_ids) == (b"1,2,3,", b"7,8,")
 
 
-def test_event_that_exists_only_for_its_token_ids_is_dropped():
+def test_sse_event_with_only_token_ids_is_dropped_unless_the_client_requested_them():
     journal = Journal({}, VLLM)
     event = b'data: {"choices":[{"delta":{},%b%b}]}\n\n' % (OPEN, IDS)
     assert journal.record(event) == b""

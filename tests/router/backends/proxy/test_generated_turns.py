@@ -244,7 +244,7 @@ async def test_growing_conversations_stay_on_their_instances_with_little_tokeniz
     assert fractions["whole"] < 0.15
 
 
-async def test_turns_find_their_longest_hit_despite_edits_branches_and_faults(run_seed):
+async def test_chat_turns_are_routed_to_their_longest_cached_prefix_despite_edited_or_forked_histories_and_faults(run_seed):
     fractions = await run_worlds(run_seed, 10, is_disturbed=True)
     assert fractions["waited"] < 0.9
 
@@ -257,13 +257,15 @@ async def test_turns_find_their_longest_hit_despite_edits_branches_and_faults(ru
         (next_turns, "_MIN_REPEATED_RATIO", 0.5, True, "another prompt|invented a hit"),
     ],
 )
-async def test_planted_bug_is_found(module, name, value, is_disturbed, finding, monkeypatch):
+async def test_simulated_conversations_detect_a_bug_injected_into_the_routers_prefix_matching(
+    module, name, value, is_disturbed, finding, monkeypatch
+):
     monkeypatch.setattr(module, name, value)
     with pytest.raises(AssertionError, match=finding):
         await run_worlds(0, 20, is_disturbed=is_disturbed)
 
 
-async def test_planted_bug_that_overlooks_a_second_holder_is_found(monkeypatch):
+async def test_simulation_catches_an_injected_bug_that_considers_only_one_instances_cached_prefix(monkeypatch):
     def estimate_first_holder(turn, hits, records, now):
         return next_turns.estimate_hits(turn, hits, {"p0": records["p0"]}, now)
 

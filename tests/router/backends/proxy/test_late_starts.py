@@ -219,7 +219,7 @@ async def explain(router, messages, previous=None, **fields):
 
 
 @needs_core
-async def test_miss_of_a_prefix_cached_before_the_router_started_is_attributed_to_routing(fleet):
+async def test_cache_miss_is_blamed_on_routing_if_another_engine_cached_the_prefix_before_the_router_started(fleet):
     holder = await fleet.add_engine(has_feed=True)
     await fleet.add_engine(has_feed=True)
     messages = []
@@ -233,7 +233,7 @@ async def test_miss_of_a_prefix_cached_before_the_router_started_is_attributed_t
 
 @needs_core
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
-async def test_miss_causes_are_the_same_whichever_router_served_the_previous_turn(fleet, tmp_path):
+async def test_cache_miss_diagnostics_do_not_depend_on_which_router_served_the_previous_chat_turn(fleet, tmp_path):
     server = RedisServer(tmp_path)
     fleet.stack.callback(server.kill)
     await eventually(server.socket.exists, "Redis listens")

@@ -72,7 +72,7 @@ class CountingEngine(FakeVllm):
 
 
 @pytest.mark.parametrize("ending", ["the target takes over", "the source finishes"])
-async def test_client_gets_each_token_once_across_a_refused_move_and_a_successful_one(ending):
+async def test_client_gets_each_token_once_when_a_refused_migration_is_retried_on_another_instance(ending):
     verdicts = asyncio.Queue()
     engines = [CountingEngine(verdicts) for _ in range(3)]
     async with (

@@ -85,7 +85,7 @@ def test_native_message_splitting_and_prefix_matching_agree_with_parsed_json(see
     assert len(set(hashes.values())) == len(hashes)
 
 
-def test_request_buffer_is_held_exactly_as_long_as_its_prompt():
+def test_request_body_buffer_is_released_only_when_the_prompt_parsed_from_it_is_freed():
     body = bodies.read(raw := bytearray(json.dumps({"input": ["x" * 300_000]}).encode()))
     prompt = split(body, {}, 1)
     match = PromptMemory().add("", prompt, Variant("base", "", ()))

@@ -36,7 +36,7 @@ def test_sole_instance_that_served_a_conversation_is_assumed_to_cache_all_earlie
 
 
 @pytest.mark.parametrize("hits", [{}, {"d0": 1}, {"p0": 0.9}, {"p0": 1, "p1": 0.9}, {"p0": 1, "d0": 1, "d1": 1}])
-def test_cache_lookup_runs_if_no_single_instance_clearly_has_the_conversation(records, hits):
+def test_router_does_not_guess_cache_hits_unless_one_instance_clearly_caches_the_conversation(records, hits):
     assert estimate_hits(TURN, hits, records, 0) is None
 
 
@@ -57,7 +57,7 @@ def test_edited_or_much_longer_prompt_is_not_treated_as_the_next_turn_of_a_conve
     ("num_new_bytes", "num_confirmed", "age", "needs_rendering"),
     [(8000, 99_000, 30, False), (24_000, 99_000, 30, True), (8000, 0, 30, True), (8000, 99_000, 90, True)],
 )
-def test_turn_is_tokenized_again_only_if_its_cached_tokenization_is_much_shorter_unconfirmed_or_old(
+def test_next_chat_turn_skips_tokenization_only_if_it_adds_little_to_a_prompt_recently_seen_in_a_cache(
     num_new_bytes, num_confirmed, age, needs_rendering
 ):
     base = KnownPrompt(BASE.prompt, BASE.tokens, expires=600, num_confirmed=num_confirmed)

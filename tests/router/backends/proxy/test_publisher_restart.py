@@ -15,7 +15,9 @@ from tests.fakes.cluster import eventually
 STORED = {"type": "BlockStored", "parent_block_hash": None, "block_hashes": [1, 2], "token_ids": [1, 2, 3, 4], "block_size": 2}
 
 
-async def test_blocks_are_dropped_when_the_publisher_exits_and_its_successor_is_followed(tmp_path, monkeypatch):
+async def test_router_forgets_cached_blocks_when_the_kv_event_publisher_exits_and_resubscribes_when_it_restarts(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)  # The absolute path can be too long for a socket.
     with contextlib.closing(CacheMirror("ipc://events", cache := EngineCache())) as mirror:
         for has_restarted in (False, True):

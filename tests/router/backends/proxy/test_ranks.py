@@ -99,7 +99,7 @@ async def test_decode_pressure_counts_the_requests_of_other_routers():
         assert f'kvferry_pool_pressure{{model="m",role="decode"}} {240 / 256}' in await router.cluster.metrics()
 
 
-async def test_decode_pool_pressure_uses_the_engines_kv_usage_for_requests_that_no_router_reported():
+async def test_decode_load_metric_uses_the_engines_kv_usage_for_requests_unknown_to_the_routers():
     async with start(loads=[8], num_blocks=10_000, steps=500_000) as router:  # That is a KV usage of 0.5.
         assert await router.counted('pool_pressure{model="m",role="decode"}') == pytest.approx(0.5, abs=0.01)
 
@@ -117,7 +117,7 @@ async def test_next_turn_goes_to_the_same_dp_rank_before_the_cache_feed_reports_
         assert await converse(router) == [[turn * TURN] * 5 for turn in range(3)]
 
 
-async def test_kv_events_of_each_rank_override_the_routing_history():
+async def test_router_picks_the_dp_rank_by_kv_events_rather_than_by_where_it_sent_the_prompt_before():
     with zmq.asyncio.Context() as context, contextlib.ExitStack() as stack:
         publishers = [stack.enter_context(context.socket(zmq.XPUB)) for _ in range(3)]
         sequences = Counter()

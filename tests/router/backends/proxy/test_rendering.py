@@ -50,7 +50,7 @@ async def tokenize(tokenizer, engine, path, body, *, has_plugin=True):
 
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("seed", range(8))
-async def test_each_router_gets_exact_tokens_from_one_short_tokenize_call_per_turn(path, seed):
+async def test_router_tokenizes_a_new_chat_turn_exactly_without_sending_the_whole_conversation_to_the_engine(path, seed):
     rng = random.Random(seed)
     conversation = Conversation(rng, 6000, 80, num_tools=rng.choice((0, 1, 30)), reasons=rng.random() < 0.7)
     engine = Engine(drops_reasoning=rng.random() < 0.5)
@@ -83,7 +83,7 @@ async def test_long_tool_definitions_are_not_tokenized_again_for_a_short_convers
 
 
 @pytest.mark.parametrize(("hit_grows", "num_whole"), [(True, 1), (False, 3)])
-async def test_conversation_is_tokenized_again_only_if_its_cache_hit_stops_growing(hit_grows, num_whole):
+async def test_cached_tokenization_of_a_conversation_expires_unless_growing_prefix_hits_confirm_it(hit_grows, num_whole):
     conversation = Conversation(random.Random(0), 6000, 20)
     engine = Engine()
     clock = ManualClock()
@@ -114,7 +114,7 @@ async def test_requests_with_media_are_not_tokenized_for_routing(path, item, pad
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_agent_conversations_are_not_tokenized_for_routing_by_an_engine_without_the_kvferry_plugin(path):
+async def test_router_cannot_tokenize_agent_conversations_if_the_engine_lacks_the_kvferry_plugin(path):
     body = Conversation(random.Random(0), 5, 5).build(path)
     with pytest.raises(NotTokenizedError, match="unsupported"):
         await tokenize(Tokenizer(ManualClock()), None, path, body, has_plugin=False)

@@ -11,7 +11,7 @@ from tests.fakes.vllm import REQUEST, FakeVllm, vllm_cluster
 
 
 @pytest.mark.parametrize("version", [aiohttp.HttpVersion10, aiohttp.HttpVersion11])
-async def test_tokens_arrive_in_order_and_final_events_are_annotated(version):
+async def test_tokens_stream_in_order_and_the_finish_and_usage_events_report_the_attempt_count(version):
     body = REQUEST | {"prompt": "a b c d e f", "stream": True, "stream_options": {"include_usage": True}}
     async with vllm_cluster(decode=[{"token_seconds": 0.01}]) as router, aiohttp.ClientSession(version=version) as session:
         for _ in range(2):  # The second request reuses the connection to the engine.

@@ -146,6 +146,6 @@ def test_json_that_is_not_a_list_of_token_ids_is_not_parsed_as_tokens(text):
 
 
 @pytest.mark.parametrize("item", [-1, 1 << 32, 1 << 64, -(1 << 64), True, 1.0, "1", None, [1]])
-def test_only_a_list_of_32_bit_integers_becomes_tokens(item):
+def test_token_ids_are_accepted_only_as_a_nonempty_list_of_32_bit_integers(item):
     assert to_tokens([0, 7, (1 << 32) - 1]).tolist() == [0, 7, (1 << 32) - 1]
     assert to_tokens([item]) is to_tokens([1, item]) is to_tokens([]) is None

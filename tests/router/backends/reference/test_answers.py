@@ -216,7 +216,7 @@ def _read_token(shown: str) -> bytes:
     return bytes.fromhex(shown.removeprefix("bytes:").replace("\\x", "")) if shown.startswith("bytes:") else shown.encode()
 
 
-async def test_sampling_and_namespace_reach_the_workers(nodes: list[FakeNode]) -> None:
+async def test_sampling_parameters_and_cache_namespace_are_forwarded_to_prefill_and_decode(nodes: list[FakeNode]) -> None:
     async with serving(nodes) as cluster:
         asked = {"temperature": 0.5, "top_p": 0.25, "top_k": 7, "seed": -1, "max_tokens": 3, "ignore_eos": True, "user": "u"}
         await cluster.complete(**{**asked, "prompt": [5, 6, 7, 8, 9]}, kv_namespace="tenant")

@@ -26,7 +26,7 @@ from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode, Hub
 
 
-async def test_nothing_is_served_before_a_probe_has_passed(nodes: list[FakeNode]) -> None:
+async def test_router_refuses_requests_until_a_prefill_decode_pair_has_passed_its_probe(nodes: list[FakeNode]) -> None:
     broken = PeerUnavailableError("the data port is closed", where=Where(Stage.HANDOFF, "d"))
     nodes[0].script.probe_error = broken
     async with serving(nodes, wait_ready=False) as cluster:
@@ -64,7 +64,9 @@ async def test_router_without_nodes_is_healthy_but_not_ready() -> None:
         assert (await cluster.http.get("/admin/state.json")).json()["nodes"] == []
 
 
-async def test_router_with_only_store_nodes_reports_that_it_is_directory_only(model_dir: Path, hub: Hub) -> None:
+async def test_router_without_prefill_or_decode_workers_reports_that_it_only_serves_the_cache_directory(
+    model_dir: Path, hub: Hub
+) -> None:
     """As that of `kvferry up --engine vllm --store-bytes`: the daemons beside the engines have no worker for it."""
     store = FakeNode("store", Role.STORE, model_dir, hub)
     engine = FakeNode("engine", Role.PREFILL, model_dir, hub)
@@ -112,7 +114,7 @@ async def test_instances_pair_across_block_sizes_but_not_across_models_or_kv_sha
         }
 
 
-async def test_nodes_with_both_roles_form_all_pairs(model_dir: Path, hub: Hub) -> None:
+async def test_two_nodes_that_both_prefill_and_decode_form_four_prefill_decode_pairs(model_dir: Path, hub: Hub) -> None:
     nodes = [FakeNode("x", Role.BOTH, model_dir, hub), FakeNode("y", Role.BOTH, model_dir, hub)]
     async with serving(nodes) as cluster:
         pairs = (await cluster.http.get("/ready")).json()["pairs"]
@@ -145,7 +147,7 @@ async def test_requests_spread_over_the_least_loaded_instances(model_dir: Path, 
         assert max(shares) - min(shares) <= 2  # a request whose two places are at one node counts there twice
 
 
-async def test_prefill_node_does_not_count_requests_that_are_being_decoded(nodes: list[FakeNode]) -> None:
+async def test_request_count_of_a_prefill_node_excludes_requests_that_have_moved_on_to_decode(nodes: list[FakeNode]) -> None:
     nodes[1].script.decode_seconds = 20
     async with serving(nodes) as cluster:
         running = asyncio.create_task(cluster.complete())

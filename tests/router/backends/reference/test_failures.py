@@ -276,7 +276,7 @@ async def _outcome_counted(metrics: object) -> bool:
     return 'outcome="cancelled"} 1.0' in text and "kvferry_requests_running 0.0" in text
 
 
-async def test_refusal_after_the_client_has_left_is_not_an_internal_error(
+async def test_failed_block_allocation_after_the_client_disconnects_logs_no_error(
     nodes: list[FakeNode], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(nodes) as cluster:

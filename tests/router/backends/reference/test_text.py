@@ -59,7 +59,7 @@ def test_invalid_utf8_gives_the_same_text_streamed_as_decoded_at_once(parts: lis
     assert text == tokens.decode(range(len(parts)))
 
 
-def test_byte_fallback_run_is_withheld_until_it_is_valid() -> None:
+def test_detokenizer_withholds_byte_tokens_until_they_form_a_valid_utf8_character() -> None:
     """Some decoders show a run of bytes as characters only when all of the run is valid."""
     parts = [bytes([byte]) for byte in "你好a".encode()]
 
@@ -84,7 +84,7 @@ def test_decoders_that_depend_on_the_previous_token_keep_their_spaces() -> None:
     assert [detokenizer.push(index) for index in range(4)] == ["the", " fox", "es", " run"]
 
 
-def test_continuation_keeps_its_leading_space() -> None:
+def test_detokenizer_keeps_the_leading_space_of_a_token_that_follows_earlier_text() -> None:
     words = ["▁the", "▁fox", "▁run", "<0xE4>"]
 
     def decode(ids: Sequence[int]) -> str:
@@ -94,7 +94,7 @@ def test_continuation_keeps_its_leading_space() -> None:
     assert [Detokenizer(decode, before).push(2) for before in ((), (0, 1), (1, 3))] == ["run", " run", "run"]
 
 
-def test_tokens_without_text_do_not_grow_the_decoding_window() -> None:
+def test_detokenizer_lookback_stays_short_over_many_tokens_that_produce_no_text() -> None:
     longest = 0
 
     def decode(ids: Sequence[int]) -> str:

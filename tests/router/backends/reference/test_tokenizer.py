@@ -28,7 +28,7 @@ def worker(directory: Path) -> WorkerInfo:
     return WorkerInfo(Role.BOTH, "x:1", "m", str(directory), 64, layout, Fingerprint("M", "r", "float32"))
 
 
-def test_token_is_shown_with_its_leading_space() -> None:
+def test_token_decoded_on_its_own_keeps_its_leading_space() -> None:
     """SentencePiece's decoder drops it where a text begins."""
     tokenizer = Tokenizer(models.WordLevel({"▁the": 0, "the": 1, "?": 2}, "?"))
     tokenizer.decoder = decoders.Metaspace()
@@ -76,7 +76,7 @@ def test_unreadable_directory_is_refused(tmp_path: Path, monkeypatch: pytest.Mon
         load(tmp_path)
 
 
-async def test_each_model_is_loaded_once_and_a_failure_is_not_kept(tmp_path: Path) -> None:
+async def test_tokenizer_is_loaded_once_per_model_and_a_failed_load_is_not_cached(tmp_path: Path) -> None:
     tokenizers = Tokenizers()
     with pytest.raises(ModelFilesError):
         await tokenizers.of(worker(tmp_path))

@@ -70,7 +70,7 @@ async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), prefill_info=None
             yield cluster, prefill, decode
 
 
-async def test_cache_savings_come_from_the_prefill_instances_metrics():
+async def test_tokens_and_time_saved_by_caching_are_computed_from_prefill_instance_metrics():
     async with serve_pair(prefill_info={"enable_metrics": True}) as (cluster, _, _):
 
         async def get_savings():
@@ -123,7 +123,7 @@ async def test_leaving_or_unhealthy_instance_is_not_shown_as_paused():
             await eventually(lambda state=state: (record.is_ready, record.is_paused) == state, features, 60)
 
 
-async def test_decode_instance_never_serves_alone():
+async def test_router_returns_503_if_sglang_has_a_decode_instance_but_no_usable_prefill_instance():
     async with serve_pair(prefill_mode="null") as (cluster, _, decode):
         ready = await cluster.http.get("/ready")
         assert ready.status_code == (await cluster.complete()).status_code == 503
@@ -214,7 +214,7 @@ async def test_routing_without_exact_prompt_tokens_is_counted_by_cause(info, fie
     assert [line.split('"')[1] for line in counted] == ([cause] if cause else [])
 
 
-async def test_prefix_is_looked_up_under_the_weights_that_sglang_uses():
+async def test_prefix_lookup_uses_the_lora_adapter_only_if_sglang_would_apply_it():
     cases = [
         ("/v1/chat/completions", {"model": "tiny:tuned"}, "tuned"),
         ("/generate", {"lora_path": "tuned"}, "tuned"),

@@ -39,17 +39,17 @@ def test_samples_get_the_seeds_that_sglang_derives():
 
 
 @pytest.mark.parametrize("params", [None, [], [1], {"n": 0}, {"n": "2"}, {"n": 2, "beam_width": 4}, [{"n": 2}, {"n": 3}]])
-def test_request_is_not_split_into_samples_for_beam_search_or_an_invalid_or_mixed_n(params):
+def test_parallel_sampling_is_not_fanned_out_for_beam_search_or_invalid_or_differing_sample_counts(params):
     assert samples.split("/generate", {"sampling_params": params}) == [{"sampling_params": params}]
 
 
-def test_number_of_samples_is_bounded():
+def test_request_for_more_than_128_completions_is_rejected():
     with pytest.raises(InvalidRequestError, match="at most 128"):
         samples.split("/v1/completions", {"n": 129})
 
 
 @pytest.mark.parametrize("rows", [None, ""])
-def test_aborted_output_without_routed_experts_does_not_get_those_of_the_prompt(rows):
+def test_prefill_routed_experts_are_not_merged_into_an_aborted_decode_response_that_has_none(rows):
     decode = {"meta_info": {"finish_reason": {"type": "abort"}} | ({} if rows is None else {"routed_experts": rows})}
     assert merge({"meta_info": {"routed_experts": encode(b"1234")}}, decode) == decode
     decode = {"choices": [{"index": 0, "finish_reason": "abort"}]}

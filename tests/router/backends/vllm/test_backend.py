@@ -70,7 +70,7 @@ async def test_large_requests_and_repeated_headers_are_passed_on_whole() -> None
         assert router.decode[0].asked[0].headers["baggage"] == "a=1, b=2"
 
 
-async def test_both_servers_trace_one_request() -> None:
+async def test_prefill_and_decode_instances_get_the_same_traceparent_for_a_request() -> None:
     """As the client names its trace, or as the router does."""
     async with vllm_cluster() as router:
         given = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -280,7 +280,7 @@ async def test_sharing_prefill_work_with_decode_is_opt_in_and_needs_an_idle_deco
 
 
 @pytest.mark.parametrize("end", ["refused", "fails", "breaks", "moved", "not kept"])
-async def test_prefill_failure_under_concurrent_dispatch_aborts_decode_and_retries_unless_refused(end: str) -> None:
+async def test_failed_prefill_aborts_the_waiting_decode_and_is_retried_unless_its_status_is_400(end: str) -> None:
     """The waiting decode request is aborted, and the request is retried unless it was refused."""
     async with fake_connector([]) as moved, concurrent_cluster() as router:
         first, second = router.prefill
@@ -335,12 +335,12 @@ async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Res
     return num_early
 
 
-async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_starts() -> None:
+async def test_queued_requests_reach_the_decode_instance_when_their_own_prefill_starts() -> None:
     async with concurrent_cluster(1) as router:
         assert await count_early(router, await queue_prefills(router, 8), prefill_seconds=30) == 8
 
 
-async def test_decode_is_dispatched_early_only_for_an_idle_prefill_instance_if_its_sidecar_cannot_report_starts() -> None:
+async def test_decode_dispatch_waits_for_a_queued_prefill_if_the_sidecar_cannot_report_when_prefills_start() -> None:
     async with concurrent_cluster(1, await_start=False) as router:
         assert await count_early(router, await queue_prefills(router, 3)) == 1
         assert await router.counted('sequential_dispatches_total{why="no_start_report"}') == 2
@@ -361,7 +361,7 @@ async def test_stateful_responses_api_request_is_sent_to_decode_only_after_prefi
 
 
 @pytest.mark.parametrize(("error", "num_calls"), [(ProtocolError("a released engine"), 1), (StaleGrantError("declined"), 2)])
-async def test_decode_is_dispatched_after_prefill_if_the_wait_for_prefill_to_start_fails(
+async def test_router_falls_back_to_sequential_dispatch_if_it_cannot_learn_when_prefill_starts(
     error: Exception, num_calls: int
 ) -> None:
     calls = []
@@ -523,7 +523,7 @@ async def test_usage_reports_prefix_cache_hits_when_prefill_and_decode_are_dispa
 
 @pytest.mark.parametrize("num_system_bytes", [400, 20_000])
 @pytest.mark.parametrize("path", ["messages", "chat/completions"])
-async def test_claude_codes_billing_header_does_not_scatter_a_conversation(path, num_system_bytes):
+async def test_conversation_stays_on_one_instance_although_claude_codes_billing_header_changes(path, num_system_bytes):
     async with vllm_cluster([{}] * 4, placement=Placement.PREFIX) as router:
         for turn in range(4):
             for name in "abcde":
@@ -598,7 +598,7 @@ async def test_a_url_that_is_not_vllm_is_not_ready():
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_handoff_reports_reach_the_response_and_the_metrics(stream, monkeypatch):
+async def test_handoff_transport_and_size_appear_in_the_response_and_the_metrics(stream, monkeypatch):
     for name in ("attempt._REPORT_WAIT", "backend._REPORT_PAUSE"):
         monkeypatch.setattr(f"kvferry.router.backends.proxy.{name}_SECONDS", 30)
     corrupt = ChecksumMismatchError("corrupt", where=Where(Stage.HANDOFF, path=Path.TCP))

@@ -8,7 +8,7 @@ from tests.fakes.vllm import vllm_cluster
 
 
 @pytest.mark.parametrize("n", [1, 2])
-async def test_nested_transfer_params_are_dropped(n):
+async def test_router_drops_kv_transfer_params_that_a_client_nests_in_vllm_xargs_or_extra_args(n):
     extra = {"kv_transfer_params": "x", "a": 1}
     async with vllm_cluster([{}], [{}]) as router:
         await router.ask(vllm_xargs=extra, n=n)

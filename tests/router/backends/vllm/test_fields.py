@@ -56,7 +56,7 @@ async def test_client_supplied_transfer_params_of_any_connector_never_reach_the_
         assert all(kept.items() <= each.items() for each in list_bodies(router))
 
 
-async def test_forms_with_transfer_parameters_are_refused_in_any_spelling():
+async def test_http_form_with_kv_transfer_params_is_rejected_however_the_field_name_is_encoded():
     parts = [
         (b"name=kv_transfer_params", b"{}"),
         (b'NAME = "ec_transfer_params"', b"{}"),
@@ -77,7 +77,7 @@ async def test_forms_with_transfer_parameters_are_refused_in_any_spelling():
         assert list_bodies(router) == [{"prompt": "x"}]
 
 
-async def test_form_request_is_routed_to_an_instance_of_its_model():
+async def test_multipart_form_request_is_routed_to_an_instance_that_serves_its_model():
     fields = {"model": (None, "audio"), "prompt": (None, 'Say "kv_transfer_params" in München\r\n--')}
     async with vllm_cluster([{}], [{}, {"models": ("audio",)}]) as router:
         response = await router.http.post(FORM, files=fields | {"file": ("a b.wav", bytes(range(256)), "audio/wav")})

@@ -14,7 +14,7 @@ def run(health, count, totals, **confirmed):
     return health.take_failing()
 
 
-def test_one_failed_handoff_suspends_a_previously_suspended_prefill_instance_unless_one_succeeded_since():
+def test_prefill_instance_is_suspended_again_if_its_first_handoff_after_a_suspension_fails():
     health = HandoffHealth()
     assert run(health, 7, (7, 7), a=True, b=False) == {}
     assert run(health, 1, (8, 8), a=True, b=False) == {"b": 1}
@@ -24,5 +24,5 @@ def test_one_failed_handoff_suspends_a_previously_suspended_prefill_instance_unl
 
 
 @pytest.mark.parametrize(("totals", "has_reports"), [((40, 0), True), ((38, 2), True), ((20, 20), False)])
-def test_missing_handoff_reports_alone_do_not_suspend_a_prefill_instance(totals, has_reports):
+def test_prefill_instance_is_not_taken_out_of_routing_just_because_its_handoffs_go_unreported(totals, has_reports):
     assert run(HandoffHealth(), 20, totals, a=has_reports, b=False) == {}

@@ -35,7 +35,7 @@ def test_requests_of_other_routers_make_an_instance_busy():
     assert create_overlap().plan(fleet.place(), "t", 0).awaits_start
 
 
-def test_busy_instance_that_cannot_report_prefill_starts_gets_no_early_decode_dispatch_for_a_minute():
+def test_decode_is_not_dispatched_early_if_the_busy_prefill_instance_cannot_report_when_it_starts():
     fleet = Fleet("p0 d0")
     overlap = create_overlap()
     overlap.note_start_unsupported("p0", 0)
@@ -90,7 +90,7 @@ def test_decode_instance_shares_the_prefill_work_only_for_a_long_prompt_when_bot
     assert plan.params["may_share"] == (obstacle is None)
 
 
-def test_router_predicts_a_prefills_transfer_params_only_after_consecutive_responses_name_the_same_address():
+def test_router_predicts_kv_transfer_params_only_after_a_prefill_instance_repeats_its_address():
     overlap = Overlap()
     assert overlap.predict_params("a", "mine") is None
     for engine, port in (("e", 1), ("e", 2), ("restarted", 2)):
@@ -117,7 +117,7 @@ def test_decode_is_not_dispatched_early_for_twenty_responses_after_the_prefill_a
     assert decide(overlap) is Obstacle.ADDRESS_CHANGED
 
 
-def test_early_decode_dispatch_tracks_the_transfer_address_and_queue_of_each_prefill_dp_rank():
+def test_overlapping_decode_with_prefill_is_decided_separately_for_each_prefill_dp_rank():
     overlap = create_overlap(RESPONSE | {"remote_dp_rank": 4})
     assert decide(overlap, "/chat") is Obstacle.UNKNOWN_RANK
     assert decide(overlap, "/chat", 5) is Obstacle.NEW_ENGINE

@@ -118,7 +118,7 @@ async def test_request_is_routed_to_the_instance_that_prefetched_its_prefix_from
         assert explained["request"]["routing"]["reason"].startswith("p2 had started to restore the prefix")
 
 
-async def test_joint_placement_prefetches_from_a_peer_only_if_that_is_faster_than_recomputing(tmp_path, prefetches):
+async def test_routing_by_predicted_ttft_prefetches_from_a_peer_only_if_that_is_faster_than_recomputing(tmp_path, prefetches):
     async with store_fleet(tmp_path, placement=Placement.JOINT, **ONE_AT_A_TIME) as fleet:
         await asyncio.gather(fleet.add("p", tp_size=2), fleet.add("d"))
         await store_and_list(fleet, "d")

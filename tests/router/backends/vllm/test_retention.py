@@ -46,6 +46,6 @@ def test_invalid_retention_time_is_refused_with_its_field_name(value):
 
 
 @pytest.mark.parametrize("body", [{"cache_control": "1h"}, {"cache_control": {"type": "permanent"}}, {"prompt_cache_options": 1}])
-def test_a_malformed_hint_is_refused(body):
+def test_malformed_cache_retention_field_in_a_request_is_refused(body):
     with pytest.raises(InvalidRequestError, match=next(iter(body))):
         read_retention(body)

@@ -68,18 +68,18 @@ async def relay(packets, rng=None):
     return outputs
 
 
-async def test_stream_relay_forwards_every_token_event_but_the_first_through_its_fast_path():
+async def test_streamed_tokens_after_the_first_are_relayed_on_the_fast_path():
     outputs = await relay([frame(A), frame(B), frame(C), END])
     assert outputs == [(A, False), (B, True), (C, True)]
 
 
-async def test_payload_that_looks_like_an_http_chunk_does_not_take_the_fast_path():
+async def test_stream_payload_that_looks_like_http_chunk_framing_is_relayed_as_data():
     inner = frame(B)
     outputs = await relay([frame(A), b"%x\r\n%b" % (len(C + inner), C), inner, b"\r\n", END])
     assert outputs == [(A, False), (C, False), (B, False)]  # Its size is a field without meaning.
 
 
-async def test_fast_path_never_delivers_a_chunk_before_an_earlier_queued_one():
+async def test_response_chunks_stay_in_order_when_some_could_bypass_the_queue():
     async with open_response() as (response, connection):
         outputs = []
         batches = read_events(response, lambda chunk: outputs.append(chunk.partition(b"\r\n")[2][:-2]) or True)

@@ -32,7 +32,7 @@ async def test_lagging_instance_is_reported_and_gets_no_handoffs_until_it_is_upd
         assert decode.fetched == 1
 
 
-async def test_first_check_after_a_fleet_wide_update_reads_every_version_and_outdated_reports_are_ignored():
+async def test_weight_update_seen_on_one_instance_refreshes_the_weight_versions_of_all_instances():
     async with vllm_cluster([{"weights": OLD}], [{"weights": OLD}]) as router:
         monitors = list(router.cluster.router.backend.vllm.monitors.values())
         for header in (NEW, WeightStatus("step-1", age_seconds=600).encode(), WeightStatus(age_seconds=None).encode()):
@@ -43,7 +43,7 @@ async def test_first_check_after_a_fleet_wide_update_reads_every_version_and_out
 
 
 @pytest.mark.parametrize("header", ["", "{}", "[", '{"version": 1}', WeightStatus("step-1", accepts_any_version=True).encode()])
-async def test_instance_without_a_binding_version_pairs_with_any(header):
+async def test_decode_instance_that_requires_no_weight_version_gets_handoffs_from_any_version(header):
     async with vllm_cluster([{"weights": NEW}], [{"weights": header}]) as router:
         await router.ask()
         assert router.decode[0].fetched == 1

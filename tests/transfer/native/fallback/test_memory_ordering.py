@@ -24,7 +24,7 @@ def recording(monkeypatch, module, fds):
         os.close(fd)
 
 
-def test_doorbell_uses_memory_fences_between_its_slots_and_positions(monkeypatch):
+def test_notification_ring_uses_memory_fences_between_accessing_an_entry_and_updating_its_indices(monkeypatch):
     fds = doorbell.create_doorbell(4)
     with recording(monkeypatch, doorbell, fds) as states:
         bell = doorbell.Doorbell(*fds)
@@ -35,7 +35,7 @@ def test_doorbell_uses_memory_fences_between_its_slots_and_positions(monkeypatch
         assert states == [[True, False, True]] * 2
 
 
-def test_command_ring_uses_memory_fences_between_its_entries_and_positions(monkeypatch):
+def test_ring_buffer_has_a_memory_fence_between_accessing_an_entry_and_advancing_its_index(monkeypatch):
     fds = ring.create_ring()
     with recording(monkeypatch, ring, fds) as states, contextlib.closing(ring.Ring(fds[0])) as mapped:
         ring.CommandWriter(mapped).put(Command(Kind.BYE), b"")

@@ -35,7 +35,7 @@ def a_slice(op: int, number: int, slices: int, nbytes: int = 10) -> Command:
 
 
 @given(st.lists(st.integers(0, 9), max_size=60))
-def test_batch_is_reported_as_arrived_once_when_its_last_missing_slice_is_received(order: list[int]) -> None:
+def test_write_batch_is_reported_exactly_once_when_all_its_parts_have_arrived(order: list[int]) -> None:
     arrivals = Arrivals()
     landed = set()
     for number in order:
@@ -47,7 +47,7 @@ def test_batch_is_reported_as_arrived_once_when_its_last_missing_slice_is_receiv
         assert arrivals.landed(command) == (100 if len(landed) == 10 else None)
 
 
-def test_write_batch_is_not_reported_as_arrived_if_one_of_its_slices_was_refused() -> None:
+def test_write_batch_is_not_reported_as_received_if_part_of_it_was_refused() -> None:
     arrivals = Arrivals()
     assert arrivals.begin(a_slice(1, 0, 2)) is None
     assert arrivals.begin(a_slice(1, 1, 2)) is None

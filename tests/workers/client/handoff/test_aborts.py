@@ -24,7 +24,9 @@ NUM_BLOCKS = 6
         *(pytest.param(*case, marks=pytest.mark.extended) for case in [("tcp", ()), ("shm", (0,)), ("tcp", (1,))]),
     ],
 )
-def test_aborts_leave_nothing_behind_and_spoil_no_other_handoff(connect, start_sidecar, path, without_channel, caplog):
+def test_aborted_handoffs_leak_no_blocks_and_do_not_corrupt_concurrent_handoffs(
+    connect, start_sidecar, path, without_channel, caplog
+):
     """A rank without a channel works as it does with a released sidecar."""
     sidecars = [start_sidecar(path=path, verify="full") for _ in range(2)]
     source = random_kv(NUM_THREADS * NUM_BLOCKS, 4)
@@ -68,7 +70,7 @@ def connect_pair(connect, start_sidecar):
     return sidecars, *caches
 
 
-def test_receiver_that_leaves_between_two_segments_fails_its_sender_at_once(connect, start_sidecar, monkeypatch):
+def test_sender_fails_at_once_if_the_receiver_disconnects_partway_through_a_handoff(connect, start_sidecar, monkeypatch):
     sidecars, sender, receiver = connect_pair(connect, start_sidecar)
     segments = set()  # They keep their slots, so no further credit is given.
     monkeypatch.setattr(receiver._session.engine.receiver, "_finish_if_idle", lambda each: each.fill or segments.add(each))

@@ -202,7 +202,7 @@ def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(co
     assert_slots_returned(sender, receiver)
 
 
-def test_block_counts_are_checked_against_every_pipeline_stage(connect):
+def test_receive_fails_if_any_pipeline_stage_sends_an_unexpected_number_of_blocks(connect):
     stages = [make_groups(), make_groups()]
     for groups, missing in zip(stages, (1, 0), strict=True):
         groups[missing] = CacheGroup([replace(each, array=each.array[:0]) for each in groups[missing].arrays])

@@ -127,7 +127,7 @@ def test_mla_latent_in_torch_tensors_takes_the_direct_path(rig):
     assert np.array_equal([[tensor.numpy()] for [tensor] in target], kv)
 
 
-def test_unequal_tensor_parallel_sizes_take_the_direct_path(rig):
+def test_handoff_between_different_tensor_parallel_sizes_uses_nixl_without_staging(rig):
     specs = [replace(SPEC, tp_rank=rank, tp_size=2) for rank in range(2)]
     shards = np.split(SOURCE, 2, axis=4)
     whole = rig.add_source()
@@ -160,7 +160,7 @@ def test_early_kv_chunks_are_transferred_before_the_last_is_written(rig):
     assert not target[:, :, 3:].any()
 
 
-def test_handoff_is_staged_if_layers_have_different_block_ids(rig):
+def test_handoff_falls_back_to_host_staging_if_layers_have_different_block_ids(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver("auto")
     rig.source.send(address, "r", 2)
@@ -214,7 +214,7 @@ def test_unreachable_source_does_not_count_as_a_failure_of_the_direct_transport(
 
 
 @pytest.mark.parametrize("flaw", ["gaps", "share"])
-def test_cache_that_no_direct_path_can_address_is_staged_or_refused(rig, flaw):
+def test_cache_unfit_for_direct_transfer_uses_host_staging_in_auto_mode_and_is_refused_in_nixl_mode(rig, flaw):
     kv = np.zeros((3, 2, 48, 4, 4, 16), np.float32)[:, :, ::2] if flaw == "gaps" else [np.zeros_like(SOURCE[0])] * 3
     client = rig.connect()
     with pytest.raises(errors.InvalidRequestError, match="invalid device_path 'nvlink'"):
@@ -227,7 +227,7 @@ def test_cache_that_no_direct_path_can_address_is_staged_or_refused(rig, flaw):
 
 
 @pytest.mark.parametrize("cause", [errors.CancelledByCallerError, errors.DeadlineExceededError])
-def test_failed_receive_holds_its_blocks_until_the_pending_read_from_a_frozen_sender_ends(rig, cause, caplog):
+def test_failed_receive_keeps_its_blocks_reserved_until_its_nixl_read_from_a_frozen_sender_ends(rig, cause, caplog):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])
@@ -261,7 +261,7 @@ async def test_awaiting_a_receive_can_be_cancelled_promptly_while_its_sender_is_
 
 
 @pytest.mark.parametrize(("num_held", "path"), [(2, Path.NIXL), (3, None)])
-def test_receives_use_host_staging_once_stalled_reads_reserve_an_eighth_of_the_cache(rig, num_held, path):
+def test_receiver_falls_back_to_host_staging_once_stalled_nixl_reads_tie_up_an_eighth_of_its_blocks(rig, num_held, path):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     healthy = rig.connect().register(SOURCE.copy(), device_path="nixl")
@@ -321,7 +321,7 @@ def test_close_returns_during_a_stalled_read_and_keeps_the_cache_alive_until_the
     wait_until(lambda: gc.collect() >= 0 and memory() is None)
 
 
-def test_stalled_read_stays_pending_across_sidecar_restarts_and_new_handoffs_then_work(rig):
+def test_stalled_nixl_read_stays_pending_across_sidecar_restarts_and_does_not_break_later_handoffs(rig):
     address = rig.add_source()
     (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])

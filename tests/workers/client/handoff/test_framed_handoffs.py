@@ -45,7 +45,7 @@ async def connected(directory):
             yield channel, seen
 
 
-async def test_framed_call_carries_its_route_and_deadline_and_obeys_the_call_limit_and_cancellation(tmp_path, monkeypatch):
+async def test_handoff_rpc_over_the_local_socket_honors_deadline_concurrency_limit_and_cancellation(tmp_path, monkeypatch):
     monkeypatch.setattr(places, "_MAX_PER_CALLER", 1)
     async with connected(tmp_path) as (channel, seen):
         call = asyncio.create_task(channel.call(api.HAND_OVER, HandOver("r", TICKET), 600, "peer", "prefill:1"))
@@ -57,7 +57,7 @@ async def test_framed_call_carries_its_route_and_deadline_and_obeys_the_call_lim
         assert await seen.get() == "cancelled"
 
 
-async def test_framed_stream_ends_without_an_error_only_if_its_server_handler_completes(tmp_path):
+async def test_streaming_rpc_to_the_sidecar_ends_cleanly_only_if_its_handler_completes(tmp_path):
     async with connected(tmp_path) as (channel, seen):
 
         async def open_grant(name):
@@ -76,7 +76,7 @@ async def test_framed_stream_ends_without_an_error_only_if_its_server_handler_co
         await anext(stalled)
 
 
-async def test_invalid_framed_call_fails_without_closing_the_connection(tmp_path, monkeypatch):
+async def test_invalid_rpc_over_the_unix_socket_fails_without_closing_the_connection(tmp_path, monkeypatch):
     assert await FramedChannel.try_connect(tmp_path) is None
     async with connected(tmp_path) as (channel, _):
         monkeypatch.setattr(framed._Context, "encode", lambda *_: framed._CONTEXT.pack(1, 0, 1) + b"7")

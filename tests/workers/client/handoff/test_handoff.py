@@ -112,7 +112,7 @@ def test_abort_ends_the_handoff_for_sender_and_receiver(pair, target, side, is_s
     assert np.array_equal(target, SOURCE)
 
 
-def test_invalid_metadata_and_sources_leave_the_handoff_usable(pair):
+def test_handoff_still_succeeds_after_calls_with_invalid_metadata_or_sender_addresses(pair):
     sender, receiver = pair
     outgoing = sender.send("r", 1)
     for metadata in 42, "token", bytes(2**20 + 1):
@@ -125,7 +125,7 @@ def test_invalid_metadata_and_sources_leave_the_handoff_usable(pair):
     assert receiver.receive("r", [0], sender.address).result() == outgoing.result()
 
 
-def test_declining_a_handoff_with_a_single_source_address_fails_the_send(pair):
+def test_send_fails_when_the_receiver_declines_the_handoff(pair):
     sender, receiver = pair
     outgoing = sender.send("r", 1)
     receiver.decline("r", sender.address).result()

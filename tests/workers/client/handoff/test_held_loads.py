@@ -99,7 +99,7 @@ def test_nixl_handoff_appears_as_nixl_in_the_sidecars_metrics_and_status(client,
 
 
 @pytest.mark.parametrize("path", [Path.RDMA_DIRECT, Path.NIXL])
-def test_direct_transports_are_metric_labels_but_are_refused_by_the_path_option(sidecar, port, path):
+def test_direct_rdma_and_nixl_appear_in_metrics_but_cannot_be_chosen_as_the_sidecars_transport(sidecar, port, path):
     text = httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False).text
     assert f'kvferry_sidecar_transfers_total{{outcome="complete",path="{path.value}",traffic="handoff"}} 0.0' in text
     for form in ("{}", "require={}", "prefer={}", "allow=tcp,{}"):

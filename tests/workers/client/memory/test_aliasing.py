@@ -52,7 +52,7 @@ def test_tensors_that_share_memory_accept_only_weights_that_are_equal_where_they
             assert_equal(state, published)
 
 
-def test_disjoint_views_of_one_buffer_accept_any_weights(connect):
+def test_different_weights_can_be_fetched_into_non_overlapping_views_of_one_buffer(connect):
     client = connect(None)
     for cut in DISJOINT.values():
         state = make_state(cut, 0)
@@ -73,7 +73,7 @@ def make_model(kind):
     return model
 
 
-def test_tying_check_refuses_a_separate_lm_head_for_a_model_with_tied_embeddings(connect):
+def test_weights_with_a_separate_lm_head_are_refused_for_a_model_with_tied_embeddings(connect):
     client = connect(None)
     embedding = torch.rand(8, 4)
     tied = [make_model(kind) for kind in ("shared parameter", "shared module", "headless")]

@@ -45,7 +45,7 @@ print(f"/proc/{client._embedded._process.pid}", client._embedded.socket_dir)
     assert not ran.stderr
 
 
-def test_invalid_sidecar_option_is_named():
+def test_error_for_an_invalid_sidecar_option_names_the_option():
     with kvferry.Client(SPEC, sidecar={"store_bytes": "lots"}) as client, pytest.raises(errors.ConfigError, match="store-bytes"):
         client.lookup([1])
 

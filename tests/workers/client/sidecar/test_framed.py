@@ -18,7 +18,7 @@ async def lease(request, _):
     return (len(request.keys),)
 
 
-async def test_framed_calls_fail_independently_and_all_fail_when_the_connection_closes(tmp_path):
+async def test_failed_rpc_does_not_affect_others_but_a_closed_connection_fails_them_all(tmp_path):
     def call(owner, keys=(), timeout=60):
         return channel.call(api.LEASE, Lease(owner, keys), timeout, "pool")
 

@@ -74,7 +74,7 @@ def start():
         server.process.communicate()
 
 
-def test_replicas_get_separate_sidecars_and_killed_ones_leave_nothing(start):
+def test_each_replica_gets_its_own_sidecar_which_is_cleaned_up_when_the_replica_is_killed(start):
     servers = first, second, third = [each.wait() for each in [start(), start(), start()]]
     assert len({each.socket_dir for each in servers}) == 3
     assert [len(each.find_sidecars()) for each in servers] == [1, 1, 1]  # They have outlived the threads that asked for them.

@@ -77,7 +77,7 @@ def test_draining_a_sidecar_into_a_peer_keeps_the_newer_version_of_each_value(jo
     assert second.get_values(["newer on b", "newer on a"]) == [NEW, NEW]
 
 
-def test_value_that_was_replaced_during_a_downgrade_is_kept(join, connect, monkeypatch):
+def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_after_upgrading(join, connect, monkeypatch):
     sidecar = join("a")
     with connect(None, sidecar, **SMALL) as client:
         client.put_value("key", OLD)
@@ -91,7 +91,7 @@ def test_value_that_was_replaced_during_a_downgrade_is_kept(join, connect, monke
     assert connect(None, sidecar, **SMALL).get_value("key") == NEW
 
 
-def test_replace_and_delete_reach_a_peer_that_holds_the_value(join, connect):
+def test_replacing_or_deleting_a_key_also_updates_its_copy_on_another_sidecar(join, connect):
     writer = connect(None, join("a"), **SMALL)
     holder = connect(None, join("b"), **SMALL)
     keys = ["replaced", "deleted"]
@@ -129,7 +129,7 @@ def test_sidecar_that_was_offline_does_not_bring_back_removed_values(join, open_
     wait_until(lambda: reader.get("key") == NEW)
 
 
-def test_sidecar_that_was_frozen_applies_missed_changes_before_it_serves(join, open_mooncake, monkeypatch):
+def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, open_mooncake, monkeypatch):
     here = join("a")
     frozen = join("b")
     store = open_mooncake(frozen)
@@ -150,7 +150,7 @@ def test_sidecar_that_was_frozen_applies_missed_changes_before_it_serves(join, o
 
 
 @pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
-def test_sidecar_that_was_frozen_delays_value_reads_but_not_kv_reads_until_it_has_caught_up(
+def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_until_synced_with_peers(
     join, connect, monkeypatch, whole_value
 ):
     sidecar = join("a")
@@ -177,7 +177,7 @@ def test_sidecar_that_was_frozen_delays_value_reads_but_not_kv_reads_until_it_ha
     assert client.get_value("key") == b"value"
 
 
-def test_remove_all_that_arrives_late_erases_older_values_from_disk_and_keeps_newer_ones(start_sidecar, open_mooncake, tmp_path):
+def test_sidecar_that_learns_of_a_remove_all_late_erases_only_the_data_stored_before_it(start_sidecar, open_mooncake, tmp_path):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
     store = open_mooncake(sidecar)
     store.put("removed", OLD)
@@ -198,7 +198,7 @@ def test_remove_all_that_arrives_late_erases_older_values_from_disk_and_keeps_ne
     assert (store.get("removed"), store.get("later")) == (b"", NEW)
 
 
-def test_erase_that_arrives_late_removes_older_blocks_restored_from_disk_and_keeps_newer_puts(join, monkeypatch):
+def test_delayed_erase_removes_only_blocks_written_before_it_even_if_since_reloaded_from_disk(join, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.gate._ERASE_SECONDS", 0.0)
     sidecar = join("a")
     markers.put(sidecar, "acme", 0)
@@ -219,7 +219,7 @@ def test_erase_that_arrives_late_removes_older_blocks_restored_from_disk_and_kee
 
 
 @pytest.mark.parametrize("absent", ["peer", "local rank"])
-def test_replaced_value_does_not_return_after_the_change_log_has_dropped_the_replacement(
+def test_overwritten_value_does_not_reappear_after_the_log_of_puts_and_deletes_overflows(
     join, connect, open_mooncake, monkeypatch, absent
 ):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
@@ -247,9 +247,7 @@ def test_replaced_value_does_not_return_after_the_change_log_has_dropped_the_rep
 
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["open rank", "closed rank"])
-def test_put_is_saved_synchronously_if_another_rank_may_hold_a_version_older_than_the_change_log(
-    join, connect, monkeypatch, is_open
-):
+def test_put_is_saved_synchronously_if_another_rank_may_hold_an_untracked_older_version(join, connect, monkeypatch, is_open):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
     monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.kvstore.order.gaps.PutLease.admit", lambda *_: True)
@@ -273,7 +271,7 @@ def test_put_is_saved_synchronously_if_another_rank_may_hold_a_version_older_tha
         assert len(synced) == 1
 
 
-def test_overwrite_of_a_value_stays_pending_on_disk_until_readers_release_the_old_version(join, connect):
+def test_overwritten_data_counts_as_removed_from_disk_only_after_its_readers_release_it(join, connect):
     sidecar = join("a")
     holder = connect(None, sidecar, **SMALL)
     holder.put_value("key", OLD)
@@ -293,7 +291,7 @@ def test_overwrite_of_a_value_stays_pending_on_disk_until_readers_release_the_ol
     assert count_on_disk(sidecar) == 0
 
 
-def test_peer_serves_a_value_older_than_the_change_log_if_the_local_disk_is_stalled(join, connect, monkeypatch):
+def test_key_with_no_recent_write_is_read_from_a_peer_if_the_local_disk_is_stalled(join, connect, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state.Order.find_change", lambda *_: 0)
     here = join("a")
     holder = connect(None, join("b"), **SMALL)
@@ -307,7 +305,7 @@ def test_peer_serves_a_value_older_than_the_change_log_if_the_local_disk_is_stal
     wait_until(lambda: reader.get_value("key") == NEW)
 
 
-def test_remove_all_clears_peers_and_other_ranks_but_keeps_leased_values(join, open_mooncake):
+def test_mooncake_remove_all_deletes_keys_on_all_sidecars_and_ranks_except_leased_keys(join, open_mooncake):
     sidecar = join("a")
     with skewed(HOUR):
         ahead = join("b")
@@ -373,7 +371,7 @@ def test_delayed_restore_from_storage_does_not_undo_a_delete(bucket_url, start_s
     assert client.get_value("key") is None
 
 
-def test_peers_that_change_their_block_size_read_the_latest_values(join, connect):
+def test_clients_read_no_replaced_or_deleted_data_after_changing_their_block_size(join, connect):
     sidecars = [join("a"), join("b")]
 
     @contextmanager
@@ -395,7 +393,7 @@ def test_peers_that_change_their_block_size_read_the_latest_values(join, connect
         assert writer.get_values(keys) == [OLD, None, None]
 
 
-def test_tenant_with_only_values_and_no_kv_is_still_listed_after_a_drain(join, connect):
+def test_tenant_that_only_used_put_value_is_listed_on_the_remaining_sidecar_after_a_drain(join, connect):
     def list_tenants(sidecar):
         return [use.namespace for use in sidecar.status("store0").namespaces if use.blocks]
 

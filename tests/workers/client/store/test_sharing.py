@@ -57,7 +57,9 @@ def test_ranks_rejoin_a_restarted_sidecar(connect, start_sidecar):
 
 
 @pytest.mark.parametrize("writer", [0, 1])
-def test_shared_pool_reads_blocks_that_any_one_rank_wrote_to_disk_on_its_own(connect, start_sidecar, tmp_path, writer):
+def test_ranks_that_start_sharing_a_pool_can_read_what_one_of_them_stored_on_disk_before(
+    connect, start_sidecar, tmp_path, writer
+):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="1MiB")
     with connect(latent(writer), sidecar) as alone:
         alone.put(TOKENS, LATENT)

@@ -162,7 +162,7 @@ def read_from_disk(client):
     return client.get_value("key")
 
 
-def test_value_replaced_while_the_disk_opens_never_returns_its_old_version(connect, stored_value, monkeypatch):
+def test_key_overwritten_while_the_disk_tier_is_starting_never_returns_its_old_value(connect, stored_value, monkeypatch):
     is_open = threading.Event()
     records = DiskFiles.records
     monkeypatch.setattr(DiskFiles, "records", lambda files: is_open.wait(60) and records(files))

@@ -12,7 +12,7 @@ BLOCK = 4096
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_repeated_prompts_stored_as_several_values_still_hit_under_eviction(connect, start_sidecar):
+def test_repeated_prompts_stored_in_separate_chunks_still_hit_in_a_full_cache(connect, start_sidecar):
     client = connect(None, start_sidecar(store_bytes=20 * 6 * 4 * BLOCK), value_block_bytes=BLOCK)
     prompts = draw_prompts(Random(0), "once", 40, 400)
     num_hits = 0

@@ -123,7 +123,7 @@ def test_concurrent_overwrites_never_produce_a_mix_of_two_values(connect, start_
     assert clients[2].get_value("key") in (bytes([10]) * 10_000, bytes([60]) * 60_000)
 
 
-def test_put_wins_over_an_old_value_that_is_restored_during_its_copy(connect, start_sidecar, monkeypatch):
+def test_put_overwrites_a_value_that_is_stored_under_its_key_while_the_put_is_in_progress(connect, start_sidecar, monkeypatch):
     sidecar = start_sidecar()
     run_copy = values.run_copy
     client = connect(None, sidecar)
@@ -265,7 +265,7 @@ def test_invalid_call_is_refused_and_keeps_the_stored_value(connect, call, error
     assert client.get_value("key") == b"value"
 
 
-def test_client_for_values_cannot_discard_a_pool_of_kv_blocks(connect, start_sidecar):
+def test_storing_raw_bytes_in_a_pool_of_kv_blocks_is_rejected_and_keeps_the_blocks(connect, start_sidecar):
     sidecar = start_sidecar()
     with kvferry.Client(SPEC, sidecar.path) as owner:
         owner.put(range(4), random_kv(4))

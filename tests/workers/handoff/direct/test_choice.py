@@ -29,7 +29,7 @@ def test_required_direct_path_refuses_a_load_instead_of_staging_it():
     assert make_chooser({RDMA: "no NIC"}, is_required=True).choose("a", 1, 0) == (None, None, "rdma: no NIC")
 
 
-def test_retry_backoff_of_a_required_direct_transport_does_not_grow():
+def test_retry_backoff_does_not_grow_if_gpu_to_gpu_transfer_is_mandatory():
     chooser = make_chooser({NIXL: ""}, is_required=True)
     for now in range(0, 30, 5):
         assert chooser.choose("a", 1, now).path is NIXL
@@ -52,7 +52,7 @@ def test_retry_backoff_of_a_direct_transport_doubles_until_a_load_succeeds():
 
 
 @pytest.mark.parametrize("is_required", [False, True])
-def test_loads_are_staged_once_any_limit_on_direct_transfers_is_reached(is_required):
+def test_kv_loads_go_through_host_memory_once_gpu_to_gpu_transfers_tie_up_too_many_blocks(is_required):
     chooser = make_chooser({NIXL: ""}, is_required=is_required)
     assert chooser.choose("a", 80, 0).path is NIXL
     chooser.count("a", num_exposed=9, num_held=9)

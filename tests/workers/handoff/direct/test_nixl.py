@@ -111,7 +111,7 @@ def is_pending(end):
     return not wait([end], 0.2).done
 
 
-def test_scattered_ranges_of_several_allocations_arrive_equal(rank, source):
+def test_nixl_reads_scattered_pages_from_several_remote_allocations_intact(rank, source):
     # Pages straddle the parts.
     rng = np.random.default_rng(0)
     page = 24 << 10
@@ -134,7 +134,7 @@ def test_rank_can_read_its_own_memory_over_nixl(rank):
 
 @pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize("how", ["cancel", "close"])
-def test_a_cancelled_read_ends_only_when_its_frozen_source_resumes(rank, source, posts, how, is_connected):
+def test_cancelled_nixl_read_from_a_frozen_peer_stays_pending_until_the_peer_resumes(rank, source, posts, how, is_connected):
     if is_connected:
         rank.connect(source)
         take(posts, 1)
@@ -155,7 +155,7 @@ def test_a_cancelled_read_ends_only_when_its_frozen_source_resumes(rank, source,
     assert not posts.acquire(blocking=False)
 
 
-def test_a_frozen_source_delays_neither_other_sources_nor_unposted_reads(rank, source, sources, posts):
+def test_frozen_peer_blocks_neither_reads_from_other_peers_nor_cancelling_a_queued_read(rank, source, sources, posts):
     freeze(source)
     stuck = rank.read(source, 0, 2 * MIB)
     queued = rank.read(source, 2 * MIB, MIB)
@@ -201,7 +201,7 @@ def test_blocked_nixl_post_delays_new_peers_but_not_reads_from_connected_ones(ra
     newcomer.reader.close()
 
 
-def test_a_killed_source_ends_its_reads(rank, source, posts):
+def test_pending_nixl_reads_fail_when_the_source_process_is_killed(rank, source, posts):
     victim = Source(3)
     try:
         rank.connect(victim)
@@ -217,7 +217,7 @@ def test_a_killed_source_ends_its_reads(rank, source, posts):
     assert rank.read(source).result(TIMEOUT) is None
 
 
-def test_read_that_fails_while_posting_ends_only_after_its_writes_have_stopped(rank, source, monkeypatch):
+def test_failure_to_post_a_nixl_read_is_reported_only_after_data_has_stopped_arriving(rank, source, monkeypatch):
     post = NixlAgent.post
 
     def post_and_fail(agent, handle):
@@ -261,7 +261,7 @@ def test_read_from_a_peer_with_a_different_nixl_backend_is_a_configuration_error
     assert "KVFERRY_NIXL_BACKEND" in error.hint
 
 
-def test_peer_that_is_read_while_being_disconnected_counts_against_the_peer_limit_again(rank, source, sources, monkeypatch):
+def test_nixl_peer_limit_counts_a_peer_that_gets_a_new_read_while_it_is_being_disconnected(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
     may_disconnect = threading.Event()
     disconnect = NixlAgent.disconnect
@@ -278,7 +278,7 @@ def test_peer_that_is_read_while_being_disconnected_counts_against_the_peer_limi
     assert stuck.result(TIMEOUT) is None
 
 
-def test_a_full_peer_table_evicts_an_idle_source_but_no_busy_one(rank, source, sources, monkeypatch):
+def test_new_nixl_peer_at_the_peer_limit_evicts_an_idle_peer_but_never_a_busy_one(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
     for each in sources * 3:
         assert rank.read(each).result(TIMEOUT) is None
@@ -290,7 +290,7 @@ def test_a_full_peer_table_evicts_an_idle_source_but_no_busy_one(rank, source, s
     assert stuck.result(TIMEOUT) is None
 
 
-def test_an_idle_source_is_dropped_and_connects_again(rank, source, monkeypatch):
+def test_idle_nixl_peer_is_disconnected_and_can_be_connected_again(rank, source, monkeypatch):
     monkeypatch.setattr(nixl, "_IDLE_SECONDS", 0.01)
     for _ in range(2):
         rank.connect(source)

@@ -11,7 +11,7 @@ from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata, unpack_metadata
 
 
-def test_decode_ranks_read_the_prefill_ranks_with_their_heads_and_account_for_all_others():
+def test_each_prefill_rank_is_either_read_for_its_kv_heads_or_listed_once_as_unneeded():
     for heads, *sizes in (*product((1, 2, 8), (1, 2, 4, 16), (1, 2, 4, 16)), (6, 2, 3), (6, 3, 2)):
         prefill, decode = (
             [
@@ -28,7 +28,7 @@ def test_decode_ranks_read_the_prefill_ranks_with_their_heads_and_account_for_al
         assert sorted([*set().union(*sources), *bystanders]) == list(range(len(prefill)))
 
 
-def test_each_prefill_rank_gets_its_expected_number_of_readers_or_one_notice_that_it_has_none():
+def test_each_prefill_rank_is_read_by_as_many_decode_ranks_as_it_expects_or_is_told_that_none_will_read():
     for heads, *sizes, decode_pp, decode_tp, rotation in product((1, 4), (1, 3), (1, 2), (1, 2), (1, 2), (1, 4), (0, 1)):
         pairing = Pairing(Routes(heads, sizes[2], decode_tp), Position(*sizes), decode_pp, rotation)
         readers = [Position(stage, 0, rank) for stage, rank in product(range(decode_pp), range(decode_tp))]

@@ -52,12 +52,12 @@ def test_client_cannot_forge_the_cache_key_of_a_lora_adapter():
     assert label(key).extra_key != key
 
 
-def test_inputs_of_unknown_content_never_share_a_cache_key():
+def test_requests_with_raw_embeddings_or_an_unidentified_lora_adapter_never_share_a_cache_key():
     for fields in {"input_embeds": [[0.0]]}, {"positional_embed_overrides": object()}, {"lora_id": ID}:
         assert len({None, label(**fields).extra_key, label(**fields).extra_key}) == 3
 
 
-def test_retracted_request_and_its_second_prefill_have_the_same_input_digests():
+def test_retracted_request_has_the_same_input_hashes_as_the_prefill_that_recomputes_it():
     retracted = label("mine", Loaded())
     retracted.output_ids.extend([3, 4])
     inputs = describe_inputs(retracted)
@@ -72,7 +72,7 @@ def test_retracted_request_and_its_second_prefill_have_the_same_input_digests():
     assert describe_inputs(again).digests == inputs.digests
 
 
-def test_stale_weight_status_of_a_rank_is_visible_only_to_its_own_server(tmp_path):
+def test_ranks_report_of_a_stale_weight_version_reaches_only_its_own_http_server(tmp_path):
     ranks = [WeightStatus(str(tmp_path), 1) for _ in range(2)]
     reader = WeightStatus(str(tmp_path), 1)
     for stale, in_session, expected in ("a", False, [True, False]), ("a", True, [True, True]), (None, False, [False, False]):

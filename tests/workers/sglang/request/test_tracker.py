@@ -32,7 +32,7 @@ def test_kv_stays_stale_after_a_weight_rollback_until_it_is_computed_again():
 
 
 @pytest.mark.parametrize("is_moved", [True, False])
-def test_resumed_request_inherits_stale_kv_only_if_its_kv_was_moved(is_moved):
+def test_resumed_request_reports_kv_from_old_weights_only_if_it_was_transferred_instead_of_recomputed(is_moved):
     tracker = resume(is_moved=is_moved, has_stale_kv=True)
     assert tracker.check_step("old")
     assert tracker.report.has_stale_kv == is_moved

@@ -146,7 +146,9 @@ async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the
             await asyncio.to_thread(agent.close)
 
 
-async def test_idle_step_waits_until_a_kv_load_or_a_split_prefill_query_has_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_decode_engine_waits_until_a_kv_load_ends_or_it_learns_where_the_remote_prefill_stops(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
@@ -177,7 +179,7 @@ async def test_idle_step_waits_until_a_kv_load_or_a_split_prefill_query_has_a_re
 
 
 @pytest.mark.parametrize(("senders", "receivers"), [(2, 1), (1, 2), (2, 4)])
-async def test_engines_with_different_numbers_of_ranks_hand_off(senders: int, receivers: int, tmp_path: Path) -> None:
+async def test_kv_is_handed_off_between_engines_of_different_tp_sizes(senders: int, receivers: int, tmp_path: Path) -> None:
     """Each rank has its heads, whichever ranks had them before; and nobody keeps blocks."""
     draw = np.random.default_rng(1)
     blocks = (BlockId(7), BlockId(2), BlockId(4))
@@ -259,7 +261,7 @@ async def test_kv_load_from_a_rank_that_holds_different_heads_fails(tmp_path: Pa
                 await asyncio.to_thread(agent.close)
 
 
-async def test_missing_shard_fails_the_prompt_and_frees_the_other_shards(tmp_path: Path) -> None:
+async def test_kv_load_fails_if_one_prefill_rank_lacks_its_shard_and_the_other_rank_frees_its_blocks(tmp_path: Path) -> None:
     """One rank of the other engine has nothing."""
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
         agents = []

@@ -33,7 +33,7 @@ def resolve(*, topology=None, groups=(FULL,), sleeps=False, sibling=None, **extr
     return resolve_device_path(settings, find_direct_obstacle(engine, topology or Topology(), groups, settings, sibling))
 
 
-def test_device_path_defaults_to_staged_and_leaves_the_gpudirect_setting_on(caplog):
+def test_handoffs_default_to_host_staging_without_turning_the_gpudirect_setting_off(caplog):
     settings = resolve(gpudirect=True, sleeps=True)
     assert (settings.device_path, settings.gpudirect, caplog.messages) == (DevicePath.STAGED, True, [])
 
@@ -46,13 +46,13 @@ def test_invalid_device_path_setting_is_refused(value):
 
 @pytest.mark.parametrize("options", [{"topology": Topology(tp_size=8, pp_size=2)}, {"groups": (FULL, WINDOW)}])
 @pytest.mark.parametrize("path", DevicePath)
-def test_parallel_and_hybrid_engines_keep_the_requested_device_path(caplog, path, options):
+def test_configured_gpu_transfer_method_is_kept_with_model_parallelism_or_a_hybrid_kv_cache(caplog, path, options):
     assert resolve(device_path=path.value, **options).device_path is path
     assert not caplog.messages
 
 
 @pytest.mark.parametrize("name", OBSTACLES)
-def test_option_that_rules_out_direct_transfer_is_reported_and_only_auto_falls_back_to_staging(caplog, name):
+def test_option_incompatible_with_gpu_to_gpu_transfer_is_an_error_unless_device_path_is_auto(caplog, name):
     for path in ("rdma", "nixl"):
         with pytest.raises(ConfigError, match=f'(?s)"{path}".*{name}'):
             resolve(device_path=path, **OBSTACLES[name])
@@ -63,7 +63,7 @@ def test_option_that_rules_out_direct_transfer_is_reported_and_only_auto_falls_b
 
 
 @pytest.mark.parametrize("path", ["auto", "rdma", "nixl"])
-def test_direct_device_path_overrides_the_gpudirect_setting(caplog, path):
+def test_gpudirect_setting_is_ignored_if_device_path_is_auto_rdma_or_nixl(caplog, path):
     settings = resolve(device_path=path, gpudirect=True)
     assert settings.is_direct
     assert not settings.gpudirect

@@ -62,7 +62,7 @@ async def attach_again(rank):
     await rank.follow_sidecar()
 
 
-async def test_load_finishes_only_once_the_first_token_has_arrived(ranks):
+async def test_kv_load_finishes_only_once_the_prefill_instance_has_also_sent_the_first_output_token(ranks):
     p, d = ranks
     p.agent.send_first_tokens()
     p.prefill("r", SOURCE)
@@ -75,7 +75,7 @@ async def test_load_finishes_only_once_the_first_token_has_arrived(ranks):
     assert d.reports[-1].path is Path.NIXL
 
 
-async def test_computed_blocks_arrive_before_the_next_prefill_kernel_even_behind_a_sliding_window_group(ranks):
+async def test_full_attention_blocks_are_sent_during_prefill_without_waiting_for_sliding_window_blocks(ranks):
     p, d = ranks
     lengths = 1, 3  # a window, and a group with full attention
 

@@ -18,7 +18,7 @@ def poll(steps, *times):
         steps.note_step(now, is_idle=True, has_requests=True)
 
 
-def test_idle_pause_is_a_small_fraction_of_the_time_already_waited():
+def test_engine_that_polls_for_kv_sleeps_for_a_small_fraction_of_the_time_already_waited():
     steps = IdleSteps()
     pauses = []
     for now in (100, 100.05, 101, 200):
@@ -37,7 +37,7 @@ def test_engine_stops_pausing_between_steps_once_it_has_work(end):
     assert steps.take_pause() == 0
 
 
-def test_a_working_engine_keeps_spinning_through_a_few_empty_steps():
+def test_engine_with_requests_keeps_busy_polling_for_a_few_empty_steps_before_it_may_block():
     poll(steps := IdleSteps(), 0, 1, 2)
     assert not steps.may_block
     poll(steps, 3)
@@ -104,7 +104,7 @@ def test_worker_queue_readers_block_with_a_short_timeout_while_idle_and_spin_aga
     assert condition.calls.index("spin") == 2
 
 
-def test_idle_wait_feature_is_reported_as_disabled_only_if_vllms_engine_loop_or_queue_is_unrecognized(monkeypatch):
+def test_patch_against_idle_polling_is_reported_as_disabled_only_if_vllm_internals_are_unrecognized(monkeypatch):
     report_off = mock.Mock()
     monkeypatch.setattr("kvferry.workers.vllm.compat.polling.report_off", report_off)
 

@@ -81,7 +81,7 @@ async def test_split_prefill_step_receives_each_layer_of_the_prefix_before_it_ne
     assert (ended.num_loaded, ended.received) == (1, set()), "no request waits for it"
 
 
-async def test_split_prefill_step_continues_if_the_prefix_never_arrives(
+async def test_step_that_computes_the_end_of_a_prompt_does_not_hang_if_the_prefix_kv_never_arrives(
     engines: Engines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing may come there any more when the engine computes it again: the other one hangs."""
@@ -98,7 +98,7 @@ async def test_split_prefill_step_continues_if_the_prefix_never_arrives(
     await eventually(lambda: all_free(engines.daemons.target), "free")
 
 
-async def test_split_prefill_step_continues_without_its_sidecar(engines: Engines) -> None:
+async def test_decode_rank_stops_waiting_for_prefix_kv_if_its_sidecar_freezes_during_a_step(engines: Engines) -> None:
     """Which is stopped, and would go on to write there: the KV cache has to leave its memory before the next step."""
     engines.begin()
     engines.prefill.layer_written()
@@ -114,7 +114,7 @@ async def test_split_prefill_step_continues_without_its_sidecar(engines: Engines
         target.send_signal(signal.SIGCONT)
 
 
-async def test_decode_learns_the_split_point_when_the_prefill_instance_starts_the_prompt(engines: Engines) -> None:
+async def test_decode_learns_how_many_tokens_the_prefill_instance_will_compute_once_the_prefill_starts(engines: Engines) -> None:
     source = Source("engine", (engines.prefill.address,), NAME, early=True, may_share=True)
     nobody = replace(source, addresses=("127.0.0.1:1",))
     engines.decode.query_split_points([SplitQuery(R, source), SplitQuery(RequestId("lost"), nobody)])

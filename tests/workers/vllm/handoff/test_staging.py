@@ -59,7 +59,7 @@ async def test_prompt_larger_than_a_staging_pool_arrives_with_all_checksums(tmp_
         await asyncio.gather(p.until(p.device.has_pinned_its_pools), d.until(d.device.has_pinned_its_pools))
 
 
-async def test_only_gpudirect_keeps_a_layer_major_staging_pool_and_both_orders_interoperate(start):
+async def test_host_staging_pool_is_layer_major_only_with_gpudirect_and_exchanges_kv_with_a_block_major_pool(start):
     exported = await start(gpudirect=True)
     other = await start(layout=BLOCK_MAJOR)
     assert replace(exported.cache.pool_layout, blocks=CACHE.blocks) == CACHE  # The sidecar reads the export with this layout.
@@ -188,7 +188,7 @@ async def test_blocks_of_a_preempted_prefill_are_kept_until_their_host_copy_ends
 
 
 @pytest.mark.parametrize("side", [0, 1], ids=["download", "upload"])
-async def test_device_error_fails_the_load_and_frees_both_pools(start, side):
+async def test_gpu_error_fails_the_kv_load_and_frees_the_staging_memory_on_prefill_and_decode(start, side):
     p, d = ranks = await start(), await start()
     ranks[side].device.failure = "uncorrectable ECC error"
     p.prefill("r", SOURCE)

@@ -49,7 +49,7 @@ def test_cached_prefix_is_readable_up_to_the_first_block_that_a_running_step_may
     assert count_after(make_request(text, num_computed), num_tokens) == (expected, 16)
 
 
-def test_cached_prefix_is_not_read_during_an_engine_step_whose_kv_writes_were_not_tracked():
+def test_cached_prefix_is_not_sent_early_if_a_running_engine_step_might_still_write_it():
     assert count_after(make_request("other", 0), 5, follows_all_steps=False) == (0, 16)
 
 

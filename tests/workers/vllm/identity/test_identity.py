@@ -37,7 +37,7 @@ def test_text_prompt_on_unmodified_weights_has_the_digest_of_earlier_releases():
 
 
 @pytest.mark.parametrize("field", [Field.WEIGHTS, Field.MEDIA, Field.ADAPTER])
-def test_prompt_digests_match_only_if_every_field_is_known_and_equal(field):
+def test_prompt_digests_match_only_if_weights_media_and_adapter_are_known_and_equal(field):
     x, y, unidentified = (with_field(PLAIN, field, value) for value in ("x", "y", None))
     assert find_mismatch(x, x) is None
     for pair in ((x, y), (x, PLAIN), (PLAIN, x), (x, b""), (unidentified, unidentified), (PLAIN, unidentified)):
@@ -64,19 +64,19 @@ def test_identity_after_a_complete_weight_update_ignores_earlier_updates():
     assert after(A, full) != after(A, full | {K: "4"})
 
 
-def test_weight_update_counts_as_complete_without_unused_layers_but_not_without_part_of_a_fused_weight():
+def test_weight_update_is_complete_only_if_it_includes_every_part_of_a_fused_weight():
     assert after(unknown("dummy"), {Q: "1", K: "2"}, parameters=["layers.0.qk"]).origin is Origin.TENSORS
     assert after(unknown("dummy"), {Q: "1"}, parameters=["layers.0.qk"]).salt is None
 
 
-def test_identity_after_a_partial_update_depends_on_the_unchanged_weights():
+def test_weights_hash_after_a_partial_update_also_depends_on_the_tensors_that_were_not_updated():
     assert after(A, {Q: "1"}) != after(B, {Q: "1"})
     assert after(A, {K: "0"}, {Q: "1"}) != after(A, {Q: "1"})
     assert after(A, {Q: "0"}, {Q: "1"}) == after(A, {Q: "1"})
     assert after(A, {Q: "0"}, {Q: "1"}, patched=True) != after(A, {Q: "1"}, patched=True)
 
 
-def test_engines_weight_identity_waits_for_every_rank_and_is_unknown_if_that_of_one_rank_is():
+def test_engine_identifies_its_weights_only_when_every_rank_has_identified_its_own():
     weights = EngineWeights()
     weights.update([WeightReport(0, A), WeightReport(1, A)])
     assert weights.identity == A
@@ -188,7 +188,7 @@ def test_weight_update_that_bypasses_the_loader_is_noticed(worker, writes):
     assert worker.step().salt == (None if writes else "version:v1")
 
 
-def test_weight_identity_is_unknown_if_a_transfer_engine_writes_some_tensors_past_the_loader(worker):
+def test_weight_identity_is_unknown_if_a_weight_update_partly_bypasses_load_weights(worker):
     worker.weight_transfer_engine = SimpleNamespace(_plan=object())
     worker.start_weight_update()
     worker.model.weight.data.add_(1)
@@ -206,7 +206,7 @@ def test_weights_are_not_read_while_the_engine_sleeps(worker):
     assert worker.step().salt is None
 
 
-def test_settings_accept_ordinary_spellings():
+def test_connector_settings_accept_padded_paths_duration_units_and_numbers_as_strings():
     settings = settings_of({"socket_dir": " /run/a ", "load_seconds": "2m", "max_tp_size": "4", "weight_version": 0})
     assert (str(settings.socket_dir), settings.load_seconds, settings.most_ranks, settings.weight_version) == (
         "/run/a",

@@ -56,7 +56,7 @@ def test_partial_weight_update_gives_the_same_identity_with_the_inproc_and_nccl_
     assert [each.origin for each in identities] == [Origin.TENSORS]
 
 
-def test_weights_copied_through_a_chain_of_peers_keep_the_current_identity_of_their_source(create_worker):
+def test_weights_copied_from_worker_to_worker_are_identified_as_the_same_weights(create_worker):
     worker = create_worker()
     source = WeightWatcher(worker, 0, "v1")
     update_bias(worker)
@@ -69,7 +69,7 @@ def test_weights_copied_through_a_chain_of_peers_keep_the_current_identity_of_th
 
 
 @pytest.mark.parametrize("why", ["still starting", "differ from those", "another config.json"])
-def test_unidentifiable_copied_weights_are_refused_unless_given_a_version(create_worker, tmp_path, why):
+def test_weights_copied_from_another_engine_need_an_explicit_version_if_they_cannot_be_identified(create_worker, tmp_path, why):
     source = create_worker()
     if why != "still starting":
         WeightWatcher(source, 0, "v1")

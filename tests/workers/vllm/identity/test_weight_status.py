@@ -58,20 +58,20 @@ def engine(tmp_path):
     return Engine(tmp_path)
 
 
-def test_version_follows_updates_without_a_step_and_ranks_are_read_once_for_each(engine):
+def test_idle_engine_reports_each_new_weight_version_and_queries_its_ranks_once_per_update(engine):
     assert engine.read() == engine.read() == WeightStatus("version:v1")
     assert engine.call("kvferry_set_weight_version", "v2") == WeightStatus("version:v2")
     assert engine.read_ranks.call_count == 2
     assert engine.call("reload_weights", [], effect=engine.load).version.startswith("tensors:")
 
 
-def test_version_is_unknown_while_loaded_tensors_await_a_step(engine):
+def test_weight_version_is_unknown_between_a_weight_load_and_the_next_engine_step(engine):
     engine.load()
     assert engine.read() == WeightStatus()
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_update_that_is_rejected_before_any_write_is_no_failure(engine, method):
+def test_weight_status_shows_no_failure_if_an_update_is_rejected_before_changing_any_weight(engine, method):
     assert engine.fail(method).failure == ""
 
 
@@ -83,7 +83,7 @@ def test_failed_reload_is_reported_until_one_succeeds(engine):
 
 
 @pytest.mark.parametrize("method", ["reload_weights", "start_weight_update"])
-def test_naming_the_weights_ends_a_failure_only_if_the_model_has_its_parameters(engine, method):
+def test_setting_a_weight_version_clears_a_failed_update_unless_parameters_are_on_the_meta_device(engine, method):
     engine.fail(method, after=lambda: engine.model.to("meta"))
     assert method in engine.call("kvferry_set_weight_version", "v2").failure
     engine.model.to_empty(device="cpu")
@@ -92,14 +92,14 @@ def test_naming_the_weights_ends_a_failure_only_if_the_model_has_its_parameters(
 
 @pytest.mark.parametrize("method", ["update_weights", "finish_weight_update"])
 @pytest.mark.parametrize("start", ["start_weight_update", "start_draft_weight_update"])
-def test_failed_session_is_reported_until_one_finishes(engine, start, method):
+def test_failed_weight_update_is_reported_until_a_later_update_finishes(engine, start, method):
     engine.call(start)
     assert method in engine.fail(method).failure
     assert method in engine.call(start).failure
     assert engine.call("finish_weight_update").failure == ""
 
 
-def test_ranks_that_cannot_report_after_a_failed_call_are_a_failure(engine):
+def test_weight_status_reports_a_failure_if_ranks_do_not_respond_after_a_failed_reload(engine):
     engine.read_ranks.side_effect = RuntimeError
     assert engine.read() == WeightStatus()
     assert "do not respond" in engine.fail("reload_weights").failure

@@ -12,7 +12,7 @@ def test_token_counts_by_kv_source_add_up_to_the_prompt_length():
     assert meter.take_counts() == {}
 
 
-def test_only_large_prefills_after_the_first_step_are_timed_and_overlapping_steps_count_once():
+def test_prefill_timing_skips_warm_up_and_small_steps_and_counts_overlapping_time_once():
     meter = PromptMeter()
     meter.start_step([4000], 4000, now=-60)
     meter.end_step(now=-1)

@@ -113,7 +113,7 @@ async def test_engines_of_one_host_share_a_pool(cluster):
     assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
-async def test_store_hit_is_the_prefix_common_to_all_ranks_pools_and_the_remaining_blocks_are_stored(cluster):
+async def test_only_the_prefix_stored_for_all_ranks_is_a_hit_and_the_rest_is_computed_and_stored(cluster):
     engine = await cluster.start(4, per_pool=2)
     await engine.compute(range(2 * SIZE), [[3, 9]])
     await engine.compute([*range(SIZE), *range(SIZE)], [[3, 5]])
@@ -242,7 +242,7 @@ async def test_engine_continues_when_its_sidecar_dies(tmp_path):
         assert await engine.compute(range(SIZE), [[3]]) == 0
 
 
-async def test_device_blocks_stay_reserved_and_uncommitted_until_their_copies_to_the_store_end(cluster):
+async def test_save_to_the_store_keeps_its_gpu_blocks_and_gives_no_hits_until_the_copy_ends(cluster):
     engine = await cluster.start(on_device=True)
     device = engine.device
     for index, stream in enumerate((device.compute, device.downloads)):

@@ -57,7 +57,7 @@ async def conversation(tmp_path):
             yield node, engine
 
 
-async def test_lookup_of_the_next_turn_references_cached_blocks_once_and_processes_only_new_ones(conversation, monkeypatch):
+async def test_lookup_for_the_next_chat_turn_does_not_reprocess_the_blocks_of_earlier_turns(conversation, monkeypatch):
     _, engine = conversation
     monkeypatch.setattr(CostModel, "computing", lambda _: 1.0)  # Asking peers is then always worthwhile.
     work = Work()
@@ -96,7 +96,7 @@ async def test_wait_for_a_store_lookup_is_limited_by_the_time_to_compute_the_unc
     assert engine.scheduler.count_stored(request, 50_000) is None
 
 
-def test_prompt_digest_of_the_next_turn_hashes_only_the_end_and_equals_a_hash_of_the_whole_prompt(monkeypatch):
+def test_next_turns_prompt_is_hashed_incrementally_with_the_same_result_as_hashing_it_whole(monkeypatch):
     metadata.digest_of(range(100_000), "turns")
     work = Work()
     work.watch(monkeypatch, metadata, "_extend_state", lambda _, packed: len(packed) // 4)
@@ -120,7 +120,7 @@ async def test_storing_a_response_also_stores_prompt_blocks_that_the_sidecar_has
 
 
 @pytest.mark.parametrize(("prefill_block_tokens", "num_listed"), [(SIZE, 2), (2 * SIZE, 60)])
-async def test_receive_request_lists_already_cached_blocks_only_if_prefill_has_another_block_size(
+async def test_decode_rank_lists_its_cached_blocks_to_its_sidecar_only_if_the_prefill_block_size_differs(
     tmp_path, monkeypatch, prefill_block_tokens, num_listed
 ):
     work = Work()

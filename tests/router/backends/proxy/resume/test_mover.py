@@ -217,7 +217,7 @@ def test_request_migrates_only_if_one_of_its_sequences_is_unfinished(fleet, num_
     ("can_prove", "features_off", "num_reserved"),
     [(True, [], ROOM), (True, ["another"], ROOM), (True, [OptionalFeature.MOVE_ADMISSION], 2 * ROOM), (False, [], 2 * ROOM)],
 )
-def test_router_uses_only_its_share_of_a_migration_targets_capacity_if_the_target_does_not_check_capacity(
+def test_router_budgets_migrations_conservatively_if_the_target_does_not_check_its_own_capacity(
     fleet, can_prove, features_off, num_reserved
 ):
     fleet.leaving.add("b")
@@ -256,7 +256,7 @@ def test_refused_migration_alternates_between_targets_with_growing_backoff_and_t
     assert tries == [(0, "a", 15), (1, "b", 15), (5, "a", 30), (9, "b", 30), (17, "a", 40)]
 
 
-def test_migration_backs_off_even_from_untried_targets_after_three_refusals_until_it_succeeds(fleet):
+def test_migration_refused_by_three_instances_backs_off_before_trying_a_fourth(fleet):
     attempt = fleet.add_request()
     attempt.tried.update(x=1, y=1, z=1)
     fleet.sweep()
