@@ -218,10 +218,13 @@ def _create_memfd(size: int, allocate: _Allocate) -> Arena:
 
 
 def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int], fd: int | None = None) -> None:
-    """Send the arena and the ``doorbell`` descriptors (ring buffer, eventfd) over a unix socket to :func:`attach_arena`.
+    """Send a worker the file descriptor of the KV pool's shared memory (arena) over a unix socket.
 
-    If ``fd`` is given, it is sent instead of ``arena.fd``, so that each worker can have its own file locks. Raises OSError if the
-    client has disconnected.
+    The worker receives it with :func:`attach_arena`. Raises OSError if the worker has disconnected.
+
+    Args:
+        doorbell: Two more descriptors to send: the ring buffer and eventfd through which the worker reports written pages.
+        fd: A descriptor to send instead of ``arena.fd``, so that each worker can have its own file locks.
     """
     message = _MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)
     socket.send_fds(client, [message], [arena.fd if fd is None else fd, *doorbell])

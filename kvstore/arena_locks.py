@@ -1,14 +1,14 @@
-"""Tells a sidecar whether a worker can still access its arena, even if the worker is frozen or in another PID namespace.
+"""File locks that tell a sidecar whether a worker can still access a pool's shared memory (the *arena*).
 
-Each worker gets its own open file description of the arena, with a lock on one byte, whose offset is called its *number*. The
-kernel keeps the lock until every descriptor and mapping of that description is gone, so this needs no cooperation from the
-worker.
+Each worker gets its own open file description of the arena, with a lock on one byte. The kernel keeps the lock until every
+descriptor and mapping of that description is gone. This works even if the worker is frozen or in another PID namespace.
 
-When the sidecar sends the arena, it does not know which worker is asking, so it locks a provisional offset of at least
-``FIRST_UNCLAIMED``. A worker of this release then moves the lock to the offset that identifies its engine in the pool.
+The locked byte's offset, called ``number`` here, identifies the lock's holder. When the sidecar sends the descriptor, it does not
+know which worker is asking, so it locks a provisional offset of at least ``FIRST_UNCLAIMED``. The worker then moves the lock to
+the offset that identifies its engine. Workers of earlier kvferry releases skip this step.
 
-An engine that allocates its own blocks uses the whole arena. It also locks an offset derived from its PID, so that a restarted
-engine can check that the previous process no longer uses the arena.
+An engine that allocates its own blocks may write anywhere in the arena. It therefore also locks an offset derived from its PID,
+so that a restarted engine can check that the previous process no longer uses the arena.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ def is_locked(fd: int, number: int, count: int = 1) -> bool:
 
 
 def claim(fd: int, membership: int) -> None:
-    """Mark the pool's shared memory as in use by this worker's engine, by locking the byte at offset ``membership``.
+    """Take a file lock on the pool's shared memory ``fd``, to show that this worker may still access its engine's blocks.
 
-    ``membership`` is the number that identifies the engine. After an engine disconnects, the sidecar reuses its blocks only once
-    that byte is unlocked.
+    The lock covers one byte, whose offset is the engine's ID number, ``membership``. The sidecar reuses a disconnected engine's
+    blocks only once that byte is unlocked.
 
-    ``fd`` arrives with a temporary lock that identifies no engine, and this call drops it. If locking fails, the temporary lock
-    stays, and protects the blocks of every engine that the worker could belong to.
+    This replaces the provisional lock that the sidecar put on ``fd`` before it knew the worker's engine. If locking fails, the
+    provisional lock stays, and protects the blocks of every engine that the worker could belong to.
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)

@@ -1,8 +1,11 @@
-"""State machine for a *hold*: the reference that an owner, such as a request, has on pool blocks.
+"""State machine for a *hold*: the reference by which a request or transfer keeps pool blocks from being reused.
 
-A TIMED hold has a deadline. It covers blocks that are reserved for an incoming transfer and that no worker has taken over yet (a
-grant), or blocks that a peer is reading (a lease, which is renewed meanwhile). A BOUND hold lasts as long as the engine's worker
-is attached. A hold that has ended stays in QUARANTINE while a peer may still access its blocks.
+A TIMED hold expires at a deadline unless it is renewed. It protects blocks that a peer is reading, or blocks that are reserved
+for incoming KV and that the engine has not claimed yet.
+
+A BOUND hold has no deadline, and can last as long as the engine's worker is connected to the sidecar.
+
+A hold that has ended stays in QUARANTINE while a peer may still access its blocks.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ __all__ = ["TRANSITIONS", "HoldEvent", "HoldState", "follow"]
 # States and events are IntEnums because the pool hashes them on every call. IntEnum hashes in C, whereas Enum runs Python code.
 class HoldState(IntEnum):
     ABSENT = auto()
-    """The owner holds no blocks."""
+    """The request or transfer has no reference on any pool block."""
     TIMED = auto()
     BOUND = auto()
     QUARANTINE = auto()
@@ -31,16 +34,16 @@ class HoldEvent(IntEnum):
     """A new owner, such as a transfer, acquired blocks that it will lose at a deadline unless that is extended."""
     ACQUIRED = auto()
     USED = auto()
-    """The owner allocated more blocks, or published written blocks in the prefix cache."""
+    """The request or transfer allocated more blocks, or published blocks that it has written in the prefix cache."""
     RENEWED = auto()
     ADOPTED = auto()
-    """The engine's worker took over blocks that were reserved for an incoming transfer, so their deadline no longer applies."""
+    """The engine's worker took over the blocks that were reserved for an incoming transfer, so they no longer expire."""
     RELEASED = auto()
     EXPIRED = auto()
     QUARANTINED = auto()
-    """The owner has finished with its blocks, but they cannot be reused yet, because a peer may still read or write them."""
+    """The blocks' owner, such as a request, has finished, but they cannot be reused while a peer may still access them."""
     QUIESCED = auto()
-    """No peer can access the blocks any longer."""
+    """No peer can read or write the quarantined blocks any longer, so they are safe to reuse."""
 
     # The following are aliases, kept for code that uses the event names of earlier kvferry releases.
     TAKEN_UNTIL = ACQUIRED_WITH_DEADLINE
@@ -77,9 +80,10 @@ _WHY = {
 
 
 def follow(owner: OwnerId, state: HoldState, event: HoldEvent) -> HoldState:
-    """Return the state of an owner's hold on its blocks after ``event``.
+    """Return the next state of a hold, which is the reference that a request or transfer (``owner``) has on blocks.
 
-    An invalid attempt to release the blocks raises InternalError, and any other invalid event raises ProtocolError.
+    If ``event`` is not allowed in ``state``, raise InternalError for an attempt to release the blocks, and ProtocolError
+    otherwise.
     """
     after = TRANSITIONS.get((state, event))
     if after is None:

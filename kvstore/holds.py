@@ -1,4 +1,4 @@
-"""The block pool's per-block and per-owner records, and a consistency check over them."""
+"""Records each pool block's state and the blocks that each owner, such as a request, holds, and checks that they agree."""
 
 from __future__ import annotations
 
@@ -63,7 +63,11 @@ class Block:
         return list(map(attrgetter(field), blocks))
 
     def derive_state(self) -> BlockState:
-        """Compute whether the block is free, owned, leased or quarantined from its ``writer`` and reference counts."""
+        """Compute the block's state from the references to it.
+
+        It is FREE without references, and OWNED if its writer has the only one. It is QUARANTINED if it is kept only because a
+        transfer may still access it. Otherwise it is LEASED, which means held for reading.
+        """
         if not self.holders:
             return BlockState.FREE
         if self.holders == self.quarantined:
@@ -71,10 +75,10 @@ class Block:
         return BlockState.OWNED if self.holders == 1 and self.writer is not None else BlockState.LEASED
 
     def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
-        """Return whether the block has been cached for ``seconds`` without a hit, pin or retention.
+        """Return whether the block may be evicted to make room for a replica of another node's popular prefix.
 
-        ``limited`` has the tenants with a quota. Their blocks never count as idle, so that replicas of others' prefixes cannot
-        displace them.
+        It must have been cached for ``seconds`` without a hit, and must not be protected from eviction. Blocks of the tenants in
+        ``limited``, which have a quota, never qualify.
         """
         return (
             not self.uses
@@ -116,13 +120,13 @@ class Hold:
     is_joint: bool = False
 
     def append(self, blocks: Sequence[BlockId]) -> None:
-        """Append newly allocated blocks to the owner's block list. They have no keys until they are published in the cache."""
+        """Add newly allocated blocks to those that the request holds. They get their keys only when they enter the cache."""
         self.places.update(zip(blocks, count(len(self.blocks))))
         self.blocks += blocks
         self.keys += [None] * len(blocks)
 
     def index_blocks(self) -> dict[BlockId, int]:
-        """Map the ID of each block that the owner holds, including those from the prefix cache, to its index in ``blocks``."""
+        """Map the ID of each block of this request or transfer, including prefix cache hits, to its index in ``blocks``."""
         return dict(zip(self.blocks, count()))
 
     def parent(self, place: int) -> BlockKey | None:
@@ -131,9 +135,12 @@ class Hold:
 
 
 def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[BlockState], plain: Sequence[BlockId]) -> None:
-    """Raise AssertionError unless the block records, state counts and empty blocks (``plain``) agree with ``holds``.
+    """Raise AssertionError unless a pool's bookkeeping agrees with ``holds``, the blocks that each request or transfer uses.
 
-    Simulations call this after every store operation, so it compares whole lists and locates a mismatch only on failure.
+    ``blocks`` has each block's metadata, ``counts`` the number of blocks in each state, and ``plain`` the IDs of the empty
+    blocks.
+
+    Simulations call this after every store operation. For speed, it compares whole lists and locates a mismatch only on failure.
     """
     held = [0] * len(blocks)
     quarantined = [0] * len(blocks)
@@ -168,9 +175,10 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
 
 
 def check_hold(owner: OwnerId, hold: Hold) -> None:
-    """Raise AssertionError if ``hold``, the record of one owner's blocks, is inconsistent.
+    """Raise AssertionError if ``hold``, the list of blocks that one request or transfer is using, is inconsistent.
 
-    It must list each block once, have one entry in ``keys`` per block, and map each unshared block to its index in the list.
+    Each block must appear once and have one entry in ``hold.keys``. ``hold.places`` must give the list index of each block that
+    was not a prefix cache hit.
     """
     places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
     if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
@@ -178,7 +186,10 @@ def check_hold(owner: OwnerId, hold: Hold) -> None:
 
 
 def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
-    """Return an error message for the first block whose metadata disagrees with the owners' lists of blocks, ``holds``."""
+    """Return an error message for the first block whose reference counts or state disagree with ``holds``.
+
+    ``holds`` lists the blocks that each user of the pool, such as a request, references.
+    """
     for index, entry in enumerate(blocks):
         owners = [owner for owner, hold in holds.items() if index in hold.blocks]
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)

@@ -62,8 +62,8 @@ class RedisDirectory:
         self.num_joins = 0
         self._announcements: list[tuple[Script, asyncio.Future[bool]]] = []
         self._nodes = NodeMirror(self._run, self._link.peer)
-        # A local copy of the table that maps the IDs (tags) in block entries to their nodes. Redis sends the table again only
-        # when its version has changed.
+        # Redis records which nodes store a block by short node IDs (tags). These two fields cache the tag-to-node table and its
+        # version, so that Redis resends the table only when it has changed.
         self._tags_version = b"unknown"
         self._tags: dict[bytes, bytes] = {}
         self._cleanup_candidates: dict[int, frozenset[bytes]] = {}
@@ -128,9 +128,9 @@ class RedisDirectory:
         results = await self._run_and_refresh_tags(reporting(tag, report))
         digest, used, full = read_reporting(results)
         is_current = self._find_tag(report.address) == tag
-        # Delete the block entries of departed nodes, whose IDs (tags) are missing from the table of live nodes. Only IDs that the
-        # previous call saw in block entries are checked. The table was read after those, so a node that has just joined cannot be
-        # mistaken for one that has left.
+        # Delete the block locations of nodes that have left, whose IDs (tags) are no longer in the table of live nodes. Check
+        # only the IDs that the previous call found. The table was read after that call found them, so a node that has just joined
+        # cannot be mistaken for one that has left.
         orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
         for partition, tags in orphaned.items():
@@ -164,7 +164,10 @@ class RedisDirectory:
         return next((tag for tag, owner in self._tags.items() if owner == member), None)
 
     async def _run_and_refresh_tags(self, scripts: Sequence[Script]) -> list[Any]:
-        """Run ``scripts``, and in the same round trip refresh the local table that maps the tags in block entries to nodes."""
+        """Run the Redis ``scripts``, and refresh the local table of node IDs in the same round trip.
+
+        Redis lists the nodes that have a block by these IDs (tags), so the caller needs the table to interpret the results.
+        """
         version = self._tags_version
         tags = self._tags
         update, *results = await self._run(Script(_TAGS, KEYS, (version,)), *scripts)

@@ -30,8 +30,8 @@ def allow_sidecar(socket_path: Path) -> None:
     directory = socket_path.parent.stat()
     if directory.st_uid == os.geteuid() or directory.st_mode & 0o077:
         return
-    # Only root can enter another user's private directory, so this process is root. Do not follow symlinks: the directory's owner
-    # could replace the socket with one, to make any file world-writable.
+    # The socket is in another user's private directory, which only root can enter, so the chmod below runs as root. It must not
+    # follow symlinks, or that user could replace the socket with one and make any file world-writable.
     fd = os.open(socket_path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if stat.S_ISSOCK(os.fstat(fd).st_mode):

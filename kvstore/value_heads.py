@@ -1,8 +1,10 @@
 """Reads the first block, or *head*, of a *value*: a byte string that a client stores under its own key.
 
-A head is the only kind of block whose content changes under the same key. A client that must list its values writes four
-identifying bytes, its *marker*, into the keys of their heads, because not every tier records a block's namespace. The marker's
-position in the key must not change, because stored data depends on it. ``tail_keys`` uses the same position.
+A client can overwrite a value, so a head's content can change while its key stays the same. That is true of no other block.
+
+Not every storage tier records which namespace a block belongs to. A client that needs to list its values therefore embeds four
+identifying bytes, its *marker*, in the key of each head. Their position in the key must not change, because stored data depends
+on it. The module ``tail_keys`` uses the same position to mark a hybrid model's sliding-window and recurrent-state blocks.
 """
 
 from __future__ import annotations
@@ -40,9 +42,9 @@ NONCE_BYTES = 16
 # The header is padded so that the stored bytes that follow it start on a CPU cache line.
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")
 HEADER_BYTES = _HEADER.size
-# The header fields that decide which of two copies of a client's value is newer. After the magic bytes come the put's timestamp,
-# an alias key that identifies the value in pools of any block size, and whether the value is immutable. Earlier kvferry releases
-# write zeros for these three, and ignore them.
+# The header fields that decide which of two copies of a client's key-value entry is newer. They follow the magic bytes, and are
+# the put's timestamp, an ID of the entry that is independent of block size, and an "immutable" flag. Earlier kvferry releases
+# write zeros there, and ignore the fields.
 _VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
@@ -54,7 +56,7 @@ _MARKER_END = 8 + MARKER_BYTES
 
 
 class Header(NamedTuple):
-    """The header at the start of a value's first block. ``nbytes`` is the size of the value."""
+    """The header in the first block of a value, a string of ``nbytes`` bytes that a client stores under its own key."""
 
     nbytes: int
     nonce: bytes
@@ -73,19 +75,20 @@ class Header(NamedTuple):
         return -(-(HEADER_BYTES + self.nbytes) // block_bytes)
 
     def list_keys(self, head: BlockKey, block_bytes: int) -> tuple[BlockKey, ...]:
-        """Return the keys of all blocks of the value."""
+        """Return the keys of all blocks across which a client's byte string is stored. ``head`` is the first block's key."""
         seeds = (head + self.nonce + index.to_bytes(4, "little") for index in range(1, self.count_blocks(block_bytes)))
         return head, *(BlockKey(hashlib.blake2b(seed, digest_size=KEY_BYTES).digest()) for seed in seeds)
 
 
 class Version(NamedTuple):
-    """The fields in a stored value's header that decide which of two copies of the value is newer.
+    """The header fields that decide which of two copies of a value (a byte string stored by a client) is newer.
 
     Attributes:
         stamp: When a sidecar stored the value, or 0 if the sidecar ran an earlier kvferry release.
-        alias: The key that the value's first block would have at the default block size, or None if that is its actual key. It
-            identifies the same value in pools with different block sizes.
-        is_immutable: No put makes the value stale, because the first put of its key wins or the key names its content.
+        alias: The key that the value would have at the default block size, or None if that is its actual key. It identifies the
+            same value in pools with different block sizes.
+        is_immutable: Whether later puts leave this copy valid, because they cannot overwrite it or because its key is derived
+            from its content.
     """
 
     stamp: int
@@ -95,9 +98,9 @@ class Version(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ListValues:
-    """Requests one page of the keys of a tenant's values, starting after the key ``after``.
+    """Requests one page of the keys of a tenant's key-value entries, starting after the key ``after``.
 
-    ``marker`` is the four bytes that all of that tenant's value keys contain.
+    ``marker`` selects the tenant. It is a four-byte tag that the tenant's client embeds in every key.
     """
 
     marker: bytes
@@ -106,7 +109,12 @@ class ListValues:
 
 @dataclass(frozen=True, slots=True)
 class ListedValues:
-    """One page of value keys. ListValuesResponse in daemon.proto documents the fields."""
+    """One page of a listing of the byte strings (values) that clients have stored.
+
+    Attributes:
+        heads: The key of each value's first block, in ascending order. It is empty after the last page.
+        may_have_peers: Set after the last page if other pools may also have such values, or the directory could not be queried.
+    """
 
     heads: tuple[BlockKey, ...] = ()
     may_have_peers: bool = False
@@ -130,7 +138,10 @@ def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> boo
 
 
 def read_version(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Version | None:
-    """Return the version of the value that starts in a pool's block, or None if no value starts there."""
+    """Return the version of a client's stored byte string (a value) from the header in its first block, ``block``.
+
+    Return None if that block is not the first of a value.
+    """
     block_bytes = layout.block_bytes
     if block_bytes < HEADER_BYTES or layout.order != CROSS_LAYER:
         return None
@@ -143,7 +154,10 @@ def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, st
 
 
 def read_header(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Header | None:
-    """Return the header of the value that starts in a pool's block, or None if no value starts there."""
+    """Return the header of the value that starts in ``block``, or None if none starts there.
+
+    A value is a byte string that a client stores under its own key, in one or more of the pool's blocks.
+    """
     if layout.block_bytes < HEADER_BYTES or not is_head(arena, layout, block):
         return None
     return Header.parse(arena[block * layout.block_bytes :][:HEADER_BYTES].tobytes())

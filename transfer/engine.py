@@ -257,7 +257,10 @@ class Engine:
         namespace: Namespace,
         on_end: OnEnd | None = None,
     ) -> Handoff:
-        """Start a hand-off of the source blocks in ``table``. Raises the link's error if it has closed."""
+        """Start sending the local KV blocks in the block table ``table`` over ``link``, a connection to the receiver.
+
+        If that connection has closed, raises the error that closed it.
+        """
         layout = self._layout
         if layout.block_tokens != ticket.layout.block_tokens:
             layout = with_token_order(layout, ticket.fingerprint)
@@ -475,9 +478,10 @@ def _too_late(target: NodeAddress) -> DeadlineExceededError:
 
 
 def _build_plans(layout: Layout, source_blocks: Offsets, ticket: Ticket) -> Plans:
-    """Validate the receiver's blocks in ``ticket``, and return the planner that computes which byte ranges to copy.
+    """Return the planner that computes which byte ranges to copy from ``source_blocks`` to the receiver's blocks.
 
-    Raises ProtocolError if those blocks are invalid, and LayoutMismatchError if the two KV layouts are incompatible.
+    ``ticket`` is the receiver's description of its KV layout and destination blocks. Raises ProtocolError if those blocks are
+    invalid, and LayoutMismatchError if the two KV layouts are incompatible.
     """
     blocks = ticket.grant.blocks
     if len(blocks) < ticket.layout.blocks_for(ticket.grant.tokens):

@@ -44,6 +44,9 @@ def join_salt(weights: str, lookahead: int) -> str:
 
 
 def split_salt(salt: str) -> tuple[str, int]:
-    """Return the weights' identity and the number of lookahead tokens that a ``key_salt`` encodes."""
+    """Parse the salt that an engine announces for its block keys into (ID of its weights, lookahead).
+
+    The lookahead is the number of later tokens on which a token's KV depends, as with an EAGLE draft model.
+    """
     match = _ANNOUNCED.fullmatch(salt)
     return (match[2], int(match[1])) if match else (salt, 0)

@@ -95,7 +95,10 @@ class Overlap(NamedTuple):
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def find_overlap(*layouts: Layout) -> Overlap:
-    """Return the layers and KV heads that the one or two given layouts all hold. Their compatibility is not checked."""
+    """Return the layers and KV heads that two KV layouts have in common, or all those of a single layout.
+
+    This does not check that the layouts are compatible.
+    """
     ours = layouts[0]
     theirs = layouts[-1]
     shard = ours.shard & theirs.shard
@@ -172,7 +175,11 @@ def find_planes(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | 
 
 
 def span_bytes(layout: Layout, span: PagesReady, other: Layout | None = None, tokens: int | None = None) -> int:
-    """Return the size in bytes of the part of ``span`` that ``layout`` holds, or that both it and ``other`` hold."""
+    """Return how many bytes of KV a rank with ``layout`` holds for ``span``, a range of layers and tokens.
+
+    If a second layout ``other`` is given, count only the layers and heads that both have. ``tokens`` is the sequence length,
+    which determines where sliding windows start.
+    """
     shard = _common_to(layout, other or layout)
     parts = shard.parts(span, tokens)
     head_bytes = sum(layout.sum_row_bytes(part.layers) * (part.end_token - part.first_token) for part in parts)
@@ -274,9 +281,10 @@ class _CommonShard:
     block_tokens: int
 
     def parts(self, span: PagesReady, tokens: int | None) -> list[Part]:
-        """Return the ranges of layers and tokens in ``span`` that need copying, for a sequence of length ``tokens``.
+        """Return the parts of ``span``, a range of layers and tokens, to copy from the sending to the receiving rank.
 
-        They exclude the layers that the ranks do not share, and the tokens before a layer's sliding window.
+        Only layers that both ranks hold are copied. A sliding-window layer skips the tokens before its window, which ends at the
+        sequence length ``tokens``.
         """
         first_token = span.first_token
         end_token = span.first_token + span.tokens
@@ -299,7 +307,10 @@ class _CommonShard:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _common_to(*layouts: Layout) -> _CommonShard:
-    """Return the shard common to all layouts. Raises LayoutMismatchError if the first and last are incompatible."""
+    """Return the layers and KV heads that a transfer's source (first layout) and destination (last layout) both have.
+
+    Raises LayoutMismatchError if the two layouts are incompatible.
+    """
     require_compatible(layouts[-1], layouts[0], "the source of a plan")
     layers, heads = layouts[0].shard & layouts[-1].shard
     pools = Pools(layouts, heads)
@@ -309,9 +320,10 @@ def _common_to(*layouts: Layout) -> _CommonShard:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _separate_layers(*layouts: Layout) -> dict[int, tuple[Pools, tuple[int, ...]]]:
-    """Describe each layer that the layouts share as a pool of its own, for models whose layers differ in size.
+    """Split KV layouts into single layers, so that a copy can be planned layer by layer when the layers differ in size.
 
-    Return a mapping from the layer to its single-layer geometry and its byte offset in each real pool.
+    For each layer that the layouts have in common, return the layouts reduced to that layer, and the layer's byte offset in each
+    original layout.
     """
     layers, heads = layouts[0].shard & layouts[-1].shard
     singles = [replace(each, layers=1, first_layer=0, windows=(), layer_dims=(), layer_order=()) for each in layouts]
@@ -346,7 +358,8 @@ class _SpanMapper:
     def __init__(
         self, shard: _CommonShard, tables: Sequence[Blocks], tokens: int | None, max_shapes: int = 1, in_pools: bool = False
     ) -> None:
-        layouts = shard.pools.layouts  # The layout of a single pool, or the layouts of a source and a destination pool.
+        # There is one KV layout per block table: either a single pool's, or the source's and then the destination's.
+        layouts = shard.pools.layouts
         capacity = min(len(tables[0]) * layouts[0].block_tokens, len(tables[-1]) * layouts[-1].block_tokens)
         self._max_tokens = capacity if tokens is None else min(capacity, tokens)
         self._tokens = tokens
@@ -363,7 +376,7 @@ class _SpanMapper:
 
     @property
     def run_bytes(self) -> int:
-        """The length of each contiguous byte range of a whole block, or 0 if the lengths differ."""
+        """The size of each contiguous piece in which a full KV block is copied, or 0 if the pieces differ in size."""
         shard = self._shard
         return shard.pools.find_block_pattern(shard.layers).length if shard.block_tokens else 0
 
@@ -390,11 +403,10 @@ class _SpanMapper:
 
 
 class Plans(_SpanMapper):
-    """Plans the copies of one hand-off for one range of layers and tokens at a time. Not thread-safe.
+    """Computes the byte ranges that a hand-off must copy, for one range of layers and tokens at a time. Not thread-safe.
 
-    In the results, index 0 is the source pool and index 1 the destination. The byte ranges of a token range are computed once and
-    shifted for other layers. See :func:`plan` for arguments and errors. Set ``in_pools`` to skip bounds checks if the caller has
-    already validated all block IDs.
+    Each result has the source's ranges at index 0 and the destination's at index 1. Set ``in_pools`` to skip the bounds checks if
+    all block IDs are known to be valid. See :func:`plan` for the other arguments and the errors.
     """
 
     def __init__(

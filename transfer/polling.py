@@ -29,12 +29,13 @@ It returns the most seconds that may pass until its next call, or None to stop b
 
 
 def start_polling(source: object, turn: Turn) -> threading.Event:
-    """Call ``turn`` whenever the native link or endpoint ``source`` has results, until ``turn`` returns None.
+    """Poll a link or endpoint (``source``) in the background, calling ``turn`` to handle its results.
 
-    Return an event that is set after that last call.
+    Polling stops when ``turn`` returns None, and the returned event is then set. The calls never overlap, but may come from
+    different threads.
 
-    The calls never overlap, but may come from different threads. Any other source, such as one of the pure-Python fallback,
-    gets a thread of its own. Raises RuntimeError if there is no thread and none can be started.
+    C++ links and endpoints share a few threads. Any other source gets its own. Raises RuntimeError if no thread is available and
+    none can be started.
     """
     ended = threading.Event()
     if native.Polled is not None and isinstance(source, (native.Link, native.Endpoint)):
@@ -87,7 +88,10 @@ class _Poller:
             pass
 
     def _serve(self, keys: list[int]) -> bool:
-        """Handle the results of each ready link or endpoint, and return whether the calling thread is still needed."""
+        """Handle the I/O results of the links and endpoints with the IDs ``keys``, which polling has reported as ready.
+
+        Return False if the calling thread should exit, because there are more polling threads than links and endpoints.
+        """
         with self._lock:
             ready = [self._sources[key] for key in keys]
         finished = []

@@ -61,18 +61,18 @@ _TAG = struct.Struct("<4I")
 _EVENT_KINDS = {kind.value: kind for kind in EventKind}  # A dictionary lookup is faster than calling the enum.
 
 
-# Maps each status with which an inbound connection can end abnormally to its reason in the refusal counters.
+# An inbound connection that ends with one of these statuses is counted as a refused transfer, with the reason given here.
 _LINK_FAILURE_REASONS: dict[Status, Reason | Refusal] = {Status.MALFORMED: Reason.PROTOCOL, Status.PEER_LOST: Refusal.INCOMPLETE}
 
 
 class Gate(Protocol):
-    """The callbacks through which a receiver reports peers' writes, checksums and failures to the owner of the KV blocks.
+    """The callbacks through which a receiver reports peers' writes, checksums and failures to the pool that they write to.
 
     Calls never overlap, and must return quickly because their threads also serve other pools.
 
-    ``grant`` is the ID of the sender's permission to write, and is also the ID of the endpoint's write window. The methods must
-    tolerate grants that have ended. ``source`` is the sender's KV layout, and is passed only if the sender holds other layers or
-    heads than the receiver.
+    ``grant`` identifies both a sender's permission to write and the memory ranges that were opened for it. A call may still
+    arrive after that permission has ended. ``source`` is the sender's KV layout, and is passed only if the sender holds other
+    layers or heads than the receiver.
     """
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
@@ -81,24 +81,27 @@ class Gate(Protocol):
     def vouched(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
     ) -> None:
-        """Handle a message with a sender's checksums of the blocks that it writes under ``grant``.
+        """Handle a sender's checksums of its KV blocks. ``grant`` identifies its permission to write those blocks here.
 
         ``checksums`` is None if the sender does not support checksums.
         """
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """Handle the end of the last write in progress to a grant's blocks, after new writes to them were forbidden."""
+        """Handle the notification that a peer can no longer change the destination blocks of a transfer.
+
+        It comes after ``grant``, the peer's permission to write those blocks, was closed and all writes in flight have ended.
+        """
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """Handle the news that the peer which writes the blocks of ``grant`` has aborted its transfer or disconnected."""
+        """Handle an incoming transfer, identified by ``grant``, whose sender has aborted it or disconnected."""
 
 
 class _Writer(Struct, frozen=True):
-    """The sending peer of an inbound link.
+    """A peer that sends KV to this receiver.
 
-    ``source`` is appended to the arguments of the :class:`Gate` callbacks. It holds the peer's KV layout if the peer has other
-    layers or heads than the receiver. Otherwise it is empty, so that callbacks written for kvferry 0.1, which lack that
-    parameter, keep working.
+    ``source`` holds the extra arguments for the callbacks that report the peer's writes. It is ``(peer's KV layout,)`` if the two
+    ends have different layers or heads. Otherwise it is empty, so that callbacks written for kvferry 0.1, which take no layout,
+    keep working.
     """
 
     where: Where
@@ -107,17 +110,17 @@ class _Writer(Struct, frozen=True):
 
 
 class Receiver:
-    """Data-plane server that lets peers write the byte ranges opened for them, and read from readable regions.
+    """The server through which peers write KV into permitted ranges of local memory, or read memory marked as readable.
 
     Args:
-        regions: Memory to serve. The caller keeps ownership.
-        gate: Receives arrival, checksum and failure events.
-        unix_path: Socket to create, replacing a stale one. :meth:`close` removes it. None for memory that only RDMA reaches.
+        regions: The memory to serve. The caller keeps ownership.
+        gate: The listener that is notified of arrived data, checksums and failed transfers.
+        unix_path: The Unix socket to create, replacing a stale one. :meth:`close` removes it. Pass None for memory that only RDMA
+            reaches.
         tcp_listen: HOST:PORT to listen on. Port 0 selects a free port. With None, pass TCP connections to :meth:`serve`.
         refusals: Counts rejected connections and operations.
-        verify: With FULL, peers that do not send checksums are rejected.
-        merges_writes: Whether adjacent writes may be reported to ``gate`` as one event. A receiver that falls behind then catches
-            up cheaply.
+        verify: The checksum verification mode. With ``Verify.FULL``, peers that send no checksums are rejected.
+        merges_writes: Whether adjacent writes may be reported to ``gate`` as one, which makes a backlog cheaper to process.
 
     Raises:
         ConfigError: A listening socket cannot be created.
@@ -137,9 +140,9 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        # Do not merge adjacent write events if the model has sliding windows or layers of unequal size. A write's size is then
-        # not proportional to layers times tokens, so a merged event could fail the receiver's size check although each write was
-        # valid.
+        # The receiver checks the byte count of each completed write against its layers and tokens. With sliding windows or layers
+        # of unequal size, bytes are not proportional to layers times tokens. Adjacent writes must then not be reported as one,
+        # because the merged write could fail that check although each was valid.
         self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard
@@ -178,7 +181,7 @@ class Receiver:
         return int(self._listeners[-1].getsockname()[1])
 
     def close(self) -> None:
-        """Stop listening and close all inbound links. No writes or gate calls happen after this returns."""
+        """Stop listening and close all inbound links. Once this returns, no peer writes to the pool and no callback runs."""
         with self._lock:
             if self._closed.is_set():
                 return
@@ -281,7 +284,10 @@ class Receiver:
                 self._handle_link_ended(event.link, Status(event.status), event.data.decode(errors="replace"))
 
     def _describe_writer(self, link: int) -> _Writer:
-        """Describe the peer of ``link``, and cache the result until the link ends."""
+        """Return the error context, KV layout and checksum setting of the peer that sends on the connection ``link``.
+
+        The result is cached until that connection ends.
+        """
         if (peer := self._peers.find(link)) is None:
             return _Writer(Where(stage=Stage.HANDOFF), (), has_checksums=True)
         source = () if peer.identity.layout.shard == self._shard else (peer.identity.layout,)
@@ -309,8 +315,8 @@ class Receiver:
                 "closing link after an invalid control message %s", shown(peer=peer and peer.identity.address, error=error)
             )
             self._count_refusal(error.reason)
-            # drop() waits for the peer's last write, so run it on another thread. The link is cleaned up when its LINK_ENDED
-            # event arrives.
+            # Disconnecting the peer blocks until its last write has ended, so do it on another thread. The link's state is
+            # cleaned up later, when the endpoint reports LINK_ENDED.
             self._ending.add(link)
             INBOUND.submit(self, partial(self._regions.endpoint.drop, link))
             return
@@ -341,7 +347,8 @@ def _merge_writes(events: Sequence[EndpointEvent]) -> list[EndpointEvent]:
     """
     merged: list[EndpointEvent] = []
     for event in events:
-        # Merge only writes from one sender to one grant. The first four fields of an event are its kind, link, window and epoch.
+        # Merge only writes that came over the same link and under the same write permission. The first four fields of an event
+        # identify its kind, that link and that permission.
         is_same_writer = merged and event.kind == EventKind.ARRIVED and event[:4] == merged[-1][:4]
         if is_same_writer and (tag := _join_tags(merged[-1], event)):
             merged[-1] = EndpointEvent(

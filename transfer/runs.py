@@ -1,12 +1,14 @@
-"""Map a range of a sequence's KV to contiguous byte runs in pools with different layouts. Pure (no I/O).
+"""Computes the contiguous byte ranges (*runs*) that copy KV between pools with different layouts. Pure (no I/O).
 
-An offset in a pool is linear in layer, tensor, head and the token's position within its block. Only the block itself needs a
-table lookup. The computation exploits this at two levels:
+Only a block's position needs a lookup in a block table. The rest of a byte offset is linear in layer, tensor, head and token, so
+the byte ranges repeat in two ways:
 
-- A *piece* is the tokens between consecutive block boundaries of any pool. Pieces of equal length have the same run pattern.
-- A *plane* is all pieces, placed at their blocks, for one index of the axes outside the block axis. Planes differ by a shift.
+- The tokens are cut into *pieces* at every pool's block boundaries. Equally long pieces have the same pattern of ranges.
 
-Patterns and shifts do not depend on block tables, so they are cached per pair of layouts. A *side* is the index of a pool.
+- In a layer-major pool, each layer has the same ranges at another offset. Such a repetition is a *plane*.
+
+Any other axis that precedes the block axis in memory forms planes too. Patterns and plane offsets do not depend on block tables,
+so they are cached per pair of layouts. A ``side`` argument selects one of the pools by index.
 """
 
 from __future__ import annotations
@@ -39,20 +41,31 @@ _STEP_CACHE_SIZE = 256
 
 
 class Runs(NamedTuple):
-    """Corresponding byte ranges in several pools: run i has ``lengths[i]`` bytes at ``offsets[side][i]``. All are int64."""
+    """Byte ranges that hold the same data in several KV pools, such as a transfer's source and destination.
+
+    Range i is ``lengths[i]`` bytes long, and starts at ``offsets[p][i]`` in pool p. All arrays are int64.
+    """
 
     offsets: tuple[Offsets, ...]
     lengths: Offsets
 
 
 class Planes(NamedTuple):
-    """A compact list of byte ranges in several pools. In pool i, ``runs`` is repeated at each base offset in ``steps[i]``."""
+    """The byte ranges of a copy between KV pools, stored compactly as a pattern that repeats, for example per layer.
+
+    Attributes:
+        runs: The byte ranges of one repetition.
+        steps: For each pool, the base byte offset of every repetition.
+    """
 
     runs: Runs
     steps: tuple[Offsets, ...]
 
     def one_by_one(self) -> Runs:
-        """List every repetition of the byte ranges explicitly, and merge consecutive ranges that are adjacent in every pool."""
+        """Expand this compact pattern into a plain list of byte ranges.
+
+        Consecutive ranges are merged if they are adjacent in every pool involved, such as a copy's source and destination.
+        """
         return _coalesce(_repeat(self.runs, self.steps))
 
 
@@ -65,9 +78,9 @@ class Part(NamedTuple):
 
 
 class Pools:
-    """Cached geometry of the KV ``heads`` common to several pool layouts, independent of any block table.
+    """Computes the byte ranges that the KV ``heads`` occupy within a block in each of several pools, to plan copies.
 
-    Results follow the memory order of the last layout. The arrays are cached and must not be modified.
+    The ranges are sorted by the memory order of the last of ``layouts``. The returned arrays are cached and must not be modified.
     """
 
     def __init__(self, layouts: tuple[Layout, ...], heads: range) -> None:
@@ -90,20 +103,25 @@ class Pools:
         self.patterns = lru_cache(_PATTERN_CACHE_SIZE)(self._compute_pattern)
         """Return the contiguous byte ranges of the given numbers of layers and tokens within one block. Results are cached."""
         self.pieces = lru_cache(_PIECE_CACHE_SIZE)(self._compute_pieces)
-        """A cached function of (layer count, first token, end token) that splits the tokens at every pool's block boundaries."""
-        self.steps = lru_cache(_STEP_CACHE_SIZE)(self._compute_plane_offsets)
-        """A cached function that maps a range of layers to base byte offsets in each pool.
+        """Split a token range into pieces that cross no block boundary in any of the pools. Results are cached.
 
-        A block's byte ranges repeat at each of those offsets, for example once per layer in a layer-major pool.
+        The arguments are the number of layers, and the start and end of the token range.
+        """
+        self.steps = lru_cache(_STEP_CACHE_SIZE)(self._compute_plane_offsets)
+        """A cached function that returns the base byte offsets of a range of layers, for each pool in a copy.
+
+        A layer-major pool, for example, has an offset for each layer. Adding those to a block's byte ranges in one layer gives
+        its ranges in all the layers.
         """
 
     def find_block_pattern(self, layers: range) -> _Pattern:
         return self.patterns(1 if self.are_layers_apart else len(layers), self.block_tokens)
 
     def place_blocks(self, layers: range, tables: Sequence[Blocks], first: int, end: int) -> Planes:
-        """Return the byte ranges of the whole blocks at indices [first, end) of each pool's block table.
+        """Return the byte ranges of whole blocks in each KV pool, such as a transfer's source and destination.
 
-        The block IDs must already be validated, and all pools must have the same block size.
+        ``tables`` has each pool's block table, of which the entries [first, end) are used. The block IDs must already be
+        validated, and the pools must have the same block size.
         """
         pattern = self.find_block_pattern(layers)
         offsets = []
@@ -118,8 +136,8 @@ class Pools:
         starts, tokens, token_counts = _split_at_blocks(first, end, self._block_sizes)
         boxes = {count: self.patterns(layers, count) for count in token_counts}
         contiguous = all(len(pattern.offsets[0]) == 1 for pattern in boxes.values())
-        # If the tokens within each block form one contiguous byte range, precompute the lengths as token count times bytes per
-        # token.
+        # Fast path: if the tokens to copy from each block are contiguous in memory, each block needs one byte range. Its length
+        # is the token count times the bytes per token.
         return _Pieces(starts, tokens, boxes, tokens * (boxes[token_counts[0]].length // token_counts[0]) if contiguous else None)
 
     def _compute_pattern(self, layers: int, tokens: int) -> _Pattern:
@@ -156,13 +174,13 @@ class Pools:
 
 
 class Walk:
-    """Computes the byte runs of one sequence from its block tables.
+    """Computes the contiguous byte ranges that one sequence's KV occupies in each pool, such as a source and a destination.
 
     Args:
-        pools: Geometry of the pools.
-        tables: ``tables[side][i]`` is the block that holds tokens [i * block_tokens, (i + 1) * block_tokens).
-        most: Capacity of the LRU cache of runs, which is keyed by layer count and token range.
-        in_pools: Skip bounds checks because the caller has validated all block IDs.
+        pools: The memory layouts of the pools.
+        tables: The sequence's block table in each pool.
+        most: The maximum number of results to keep in an LRU cache.
+        in_pools: Whether the caller has validated all block IDs, so that bounds checks can be skipped.
     """
 
     def __init__(self, pools: Pools, tables: Sequence[Blocks], most: int, in_pools: bool) -> None:
@@ -170,11 +188,13 @@ class Walk:
         self._tables = [np.asarray(table, np.int64) for table in tables]
         self._in_pools = in_pools
         self._max_cached = most
-        # The cached byte ranges, ordered from the least to the most recently used.
+        # An LRU cache of the byte ranges that hold the KV for each (layer count, first token, end token), oldest first.
         self._cache: dict[tuple[int, int, int], Runs] = {}
 
     def planes(self, part: Part) -> Planes:
-        """Return each pool's byte ranges for the layers and tokens in ``part``. The arrays are cached and must not be modified.
+        """Return the byte ranges that hold the KV of ``part``, a range of layers and tokens, in each memory pool of the transfer.
+
+        The returned arrays are cached and must not be modified.
 
         Raises:
             ProtocolError: A required block ID is outside its pool.
@@ -209,9 +229,10 @@ class Walk:
         return Runs(origins, pieces.lengths) if pieces.lengths is not None else _expand_pieces(origins, pieces)
 
     def _place_pattern(self, layers: int, first: int, end: int) -> Runs:
-        """Return each pool's byte ranges for the tokens [first, end).
+        """Return the byte ranges that hold the KV of the tokens [first, end) in each of a transfer's memory pools.
 
-        All pools must have the same block size, and the tokens must either fill whole blocks or lie within one block.
+        This repeats the same ranges in every block. So all pools must have the same block size, and the tokens must either fill
+        whole blocks or lie within one block.
         """
         size = self._pools.block_tokens
         pattern = self._pools.patterns(layers, min(size, end - first))
@@ -229,7 +250,10 @@ class Walk:
 
 
 def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
-    """Concatenate lists of byte ranges without merging adjacent ones. ``sides`` is the number of pools that each list covers."""
+    """Concatenate lists of byte ranges without merging adjacent ones.
+
+    Each range has an offset in each of ``sides`` block pools. For a copy there are two: its source and its destination.
+    """
     if not parts:
         return Runs((np.empty(0, np.int64),) * sides, np.empty(0, np.int64))
     offsets = tuple(map(np.concatenate, zip(*[part.offsets for part in parts], strict=True)))
@@ -238,9 +262,10 @@ def joined_runs(parts: Sequence[Runs], sides: int) -> Runs:
 
 @dataclass(frozen=True, slots=True)
 class _Pattern:
-    """The byte ranges that hold the KV of consecutive tokens within a block. They apply to any block after a shift.
+    """The byte ranges that hold the KV of consecutive tokens in a block, as relative offsets that fit any block.
 
-    Every range has ``length`` bytes. ``offsets[i]`` has the ranges' offsets in pool i, relative to the first range.
+    ``offsets`` has one array for each pool involved, such as a copy's source and destination. Offsets count from the first range,
+    and every range has ``length`` bytes.
     """
 
     offsets: tuple[Offsets, ...]
@@ -253,7 +278,8 @@ class _Pieces(NamedTuple):
     Attributes:
         starts: First token of each piece.
         tokens: Token count of each piece.
-        boxes: Maps each distinct token count, in ascending order, to the relative byte ranges of such a piece.
+        boxes: The byte ranges that hold a piece's KV, relative to its first byte. They depend only on the piece's token count,
+            which is the key. The keys are in ascending order.
         lengths: Byte length of each piece if every piece is one contiguous byte range, otherwise None.
     """
 
@@ -272,7 +298,10 @@ class _Side(NamedTuple):
     token_step: int
 
     def origins(self, table: Offsets, starts: Offsets) -> Offsets:
-        """Return the byte offset in this pool of each token in ``starts``, without the offset of its layer."""
+        """Convert the token positions ``starts`` to byte offsets in the KV pool, using the block table ``table``.
+
+        The result is the same for all layers. The caller must add the offset at which a layer starts.
+        """
         index = starts // self.block_tokens
         return table[index] * self.block_step + (starts - index * self.block_tokens) * self.token_step
 
@@ -311,9 +340,10 @@ def _enumerate_offsets(strides: dict[Axis, int], axes: Sequence[Axis], counts: d
 
 
 def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
-    """Return each pool's byte ranges for a token range that has been split into ``pieces`` at block boundaries.
+    """Return the byte ranges that a range of tokens occupies in each KV pool.
 
-    ``origins[i]`` has the byte offset at which each piece starts in pool i. It is added to the piece's relative byte ranges.
+    ``pieces`` splits the tokens at block boundaries, and gives byte ranges relative to the start of each piece. ``origins[i]``
+    has the byte offset at which each piece starts in pool i.
     """
     _, tokens, boxes, _ = pieces
     sizes = [len(pattern.offsets[0]) for pattern in boxes.values()]
@@ -324,8 +354,8 @@ def _expand_pieces(origins: tuple[Offsets, ...], pieces: _Pieces) -> Runs:
     pattern_ids = np.searchsorted(list(boxes), tokens)
     repeats = np.array(sizes)[pattern_ids]
     ends = np.cumsum(repeats)
-    # Each piece (a token range within one block) takes its byte offsets from the table for its token count. To avoid a Python
-    # loop over the pieces, concatenate all tables and gather from them once with `index`.
+    # Compute the byte offsets of all token ranges without a Python loop over them. Ranges of equal length share one array of
+    # relative offsets. Those arrays are concatenated below, and `index` selects each range's entries from the result.
     index = np.arange(ends[-1]) + np.repeat((np.cumsum(sizes) - sizes)[pattern_ids] - ends + repeats, repeats)
     placed = []
     for side, origin in enumerate(origins):

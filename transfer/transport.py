@@ -53,23 +53,23 @@ Offsets = npt.NDArray[np.int64] | npt.NDArray[np.uint64]
 
 
 class Scope(NamedTuple):
-    """Identifies the grant that authorizes a WRITE."""
+    """Identifies the grant for a write, which is the receiver's permission to write to certain KV blocks."""
 
     grant: GrantId
     epoch: Epoch
 
 
 class Batch(NamedTuple):
-    """A scatter/gather transfer between one local and one remote region.
+    """A scatter/gather transfer between one local and one remote memory region.
 
     Extent i has ``lengths[i]`` bytes at ``local_offsets[i]`` and ``remote_offsets[i]``. All arrays hold 64-bit byte counts.
 
     Attributes:
         id: Positive ID, unique within the link.
-        scope: Grant for a WRITE, or None for a READ.
+        scope: For a WRITE, identifies the receiver's permission to write these bytes (its grant). None for a READ.
         tag: TAG_BYTES opaque bytes for the receiver.
         deadline: Seconds on the monotonic clock, or infinity for no deadline.
-        local_steps: If set, the extents are repeated for each k, with ``local_steps[k]`` added to the local offsets.
+        local_steps: For a strided transfer. All extents are copied once per entry, with that entry added to their local offsets.
         remote_steps: The corresponding shifts of the remote offsets.
     """
 
@@ -135,7 +135,10 @@ class TransportLink(Protocol):
 
 
 class Transport(Protocol):
-    """Creates links to peers over one path. Regions are registered once, for the lifetime of the pool."""
+    """Creates connections (links) to peers over one kind of transport, such as RDMA, TCP or shared memory.
+
+    Memory regions are registered once, for the lifetime of the KV pool.
+    """
 
     @property
     def path(self) -> Path: ...

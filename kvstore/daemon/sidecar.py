@@ -1,10 +1,16 @@
-"""The sidecar: one identity, control address, data address and drain for all pools of an engine on this host.
+"""The sidecar, which runs all memory pools of one engine on this host. They share its addresses and drain together.
 
-The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or an
-engine's first local rank. OpenRank adds a transfer pool ``rankN`` for each further rank, and a store pool ``storeN``, where N is
-the first of the local ranks that share it. Such a pool is announced as the node ``NODE.POOL`` with the control target
-``HOST:PORT#POOL``, and has its sockets in the subdirectory ``POOL``. OpenPool adds a store pool alone, or a pool ``weightsN``,
-which is neither announced nor drained.
+The primary pool exists from the start, and uses the sidecar's node name and socket directory. It serves the engine's first local
+rank, or kvferry's reference worker. Workers add further pools by RPC:
+
+``rankN`` serves the hand-offs of local rank N. OpenRank creates it.
+
+``storeN`` caches KV for a group of local ranks, of which N is the first. OpenRank or OpenPool creates it.
+
+``weightsN`` holds model weights. OpenPool creates it. It is neither announced to the cluster nor drained.
+
+An added pool named POOL has the node name ``NODE.POOL`` and the RPC address ``HOST:PORT#POOL``. Its sockets are in the
+subdirectory ``POOL``.
 """
 
 from __future__ import annotations
@@ -110,10 +116,11 @@ class Sidecar:
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
-        # For each engine, the store pools of its ranks, so that one rank's block keys can be mapped to the others'. Engines that
-        # share their pools also share an entry.
+        # An engine's ranks store their KV shards of the same tokens under different block keys. This maps each engine's index to
+        # the tables that match up those keys. Engines that store their KV in the same pools share an entry.
         self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)
-        # Maps ``storeN`` to the name of the pool that local rank N uses, which differs if several ranks share one pool.
+        # RPC callers address the store pool of local rank N as ``storeN``. This maps that alias to the pool's real name, because
+        # several ranks may share one pool.
         self._shared_stores: dict[str, str] = {}
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
@@ -195,7 +202,9 @@ class Sidecar:
         Pools are created on first use and kept, so a restarted engine finds its cached blocks.
         """
         shape = request.tp_size, request.pp_size, request.wants_store
-        if self._engine_shape not in (None, shape):  # This engine may never attach to the pools that refused the previous one.
+        # The engine has restarted with other parallelism or store settings, so forget why earlier attempts to attach were
+        # refused. Those errors could otherwise remain forever, because the engine may no longer use the same pools.
+        if self._engine_shape not in (None, shape):
             self._refusals.clear()
         self._engine_shape = shape
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
@@ -210,7 +219,8 @@ class Sidecar:
         store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
         self._require_serving()
         async with self._opening:
-            # Unless --pool-bytes is set, a transfer pool starts with one page and grows when its rank attaches.
+            # Unless --pool-bytes is set, the pool that stages a rank's hand-offs starts with one OS page, and grows when the rank
+            # attaches.
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
             sized = replace(_without_tiers(config), pool_bytes=nbytes)
             nodes = find_nodes(request.pci_address)
@@ -277,13 +287,12 @@ class Sidecar:
     async def _ensure_store(
         self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
     ) -> _Pool:
-        """Return the KV store pool that ``num_ranks`` ranks share, and create it if needed with their combined memory and disks.
+        """Return the KV store pool that ``num_ranks`` ranks share. If needed, create it with their combined memory and disks.
 
         ``rank`` and ``local_rank`` are the global and host-local numbers of the first of those ranks.
 
-        Set ``is_only`` if the sidecar has no other store pool. The pool then also uses the existing disk directories of higher
-        local ranks (``rankN``). They would otherwise go unused when ``num_ranks`` is too low, which happens if vLLM does not
-        report how many engines share the sidecar.
+        ``num_ranks`` can be too low, because vLLM does not always report how many engines share the sidecar. So that no disk goes
+        unused, a sidecar's only store pool (``is_only``) also takes the existing disk directories of higher local ranks.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -455,10 +464,10 @@ class Sidecar:
         self._pools[_PRIMARY].node.changed.set()
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
-        """Add the rack, and any reason why RDMA, the KV store or the engine is unusable, to the first pool's directory entry.
+        """Add sidecar-wide details to ``info``, the entry that the sidecar's first pool publishes in the directory service.
 
-        Also describe the inference engine for the routers, if its rank 0 is attached here and the operator has configured its
-        role or URL.
+        These are the rack, and any reason why RDMA, the KV store or the inference engine is unusable. The entry also advertises
+        the engine to routers, if this sidecar serves its rank 0 and the operator has configured its role or URL.
         """
         config = self._config
         rank = self._first_rank

@@ -33,7 +33,10 @@ def in_setup_thread(peer: Hashable, work: Callable[[], R], *, is_urgent: bool = 
 
 
 class OwnThreads(Executor):
-    """An executor with one daemon thread per task. Submit from an event loop, which retries if no thread can be started."""
+    """An executor that starts one daemon thread per task.
+
+    Call ``submit`` from a running event loop: if a thread cannot be started, a retry is scheduled on that loop.
+    """
 
     def __init__(self) -> None:
         self._working: set[Future[Any]] = set()

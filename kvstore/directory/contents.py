@@ -15,8 +15,8 @@ from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.types import BlockId, NodeAddress
 
-# One step reads at most this many keys from each source: the pool's change log, the disk's change log and the scan of the disk.
-# Each such batch takes about 1.5 ms.
+# A node collects its block keys for the directory in short steps. Each step reads at most this many keys from the memory pool's
+# change log, and as many each from the disk's change log and from its index. Reading this many keys takes about 1.5 ms.
 _KEYS_PER_STEP = 512
 # If a change log overflows, evictions may have been missed, so the node checks whether it still stores its keys. Each step checks
 # this many keys that it has reported to the directory, and as many that it has not reported yet.
@@ -46,13 +46,13 @@ class Contents:
         self._pool_position = -1
         self._disk_position = -1
         self._listing: Iterator[list[BlockKey]] | None = None
-        # The number of keys for which the node must still check that it stores their blocks, because a change log overflowed and
-        # may have dropped their evictions.
+        # If the log of stored and evicted blocks overflows, evictions may be lost. The node must then check that it still has the
+        # blocks that it reported to the directory. This is the number of keys left to check.
         self._num_doubtful = 0
 
     @property
     def has_work(self) -> bool:
-        """Whether there are changes, rechecks or disk blocks that have yet to be applied to the node's inventory of keys."""
+        """Whether the list of keys to report to the cluster directory has yet to catch up with the pool and its disk."""
         if self._pool_position != self._pool.position or self._num_doubtful:
             return True
         if self._disk is not None and self._disk_position != self._disk.journal.position:
@@ -76,7 +76,8 @@ class Contents:
     def step(self) -> None:
         """Apply one batch of the pool's and the disk's changes to the set of keys that the node reports to the directory.
 
-        If a change log (journal) has dropped unread events, also recheck or list one batch of keys.
+        If a change log has overflowed, some changes were missed. Each call then also compares one batch of keys with what is
+        actually stored.
         """
         changes = self._pool.read_changes(self._pool_position, _KEYS_PER_STEP)
         self._pool_position = changes.position

@@ -44,7 +44,7 @@ class Directory(Protocol):
         """
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        """Return the listed nodes that store a prefix of ``keys``, longest prefix first. Takes one round trip."""
+        """Return the registered nodes that store a prefix of the blocks ``keys``, longest prefix first, in one round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,8 @@ class EmbeddedDirectory:
             raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
         known = self._entries.get(node.address)
         expires = self._clock.now() + ttl_seconds
-        # A renewal keeps the old object, so that the router can compare listings by identity.
+        # If a node announces itself again unchanged, keep its old NodeInfo object, so that the router can detect changes with an
+        # ``is`` comparison.
         self._entries[node.address] = _Entry(known.node if known and known.node == node else node, expires)
         self._next_expiry = min(self._next_expiry, expires)
 

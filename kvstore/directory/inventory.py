@@ -26,15 +26,17 @@ _MAX_KEYS = 1024
 
 
 class Inventory:
-    """Tracks which of a node's block keys have been reported to the cluster directory, and which changes are still to be sent.
+    """Tracks which of a node's block keys the cluster directory knows, and which changes must still be reported to it.
 
     A key that is stored and removed between two reports is never reported.
 
-    ``reported`` is the set in which to keep the reported keys. If the pool has a disk tier, pass ``DiskIndex.reported``, which
-    takes only one byte per key on disk. A full resync clears the set, which signals the disk tier to list its keys again.
+    Args:
+        reported: The set in which to keep the reported keys. With a disk tier, pass ``DiskIndex.reported``, which needs only one
+            byte per disk block. When all keys must be reported again, the set is cleared, which makes the disk tier list its keys
+            again.
 
     Attributes:
-        position: Journal position of the first pool change that has not been applied.
+        position: The position of the next entry to read in the pool's log of stored and removed blocks.
     """
 
     def __init__(self, address: NodeAddress, reported: ReportedKeys | None = None) -> None:
@@ -62,8 +64,8 @@ class Inventory:
         if is_stored != (key in self._reported):
             (self._unreported if is_stored else self._removed).put(key)
         elif is_stored:
-            # The key is already in the set of reported keys. If its block has reached the disk since, adding it again saves
-            # memory: the set replaces its copy of the key with a one-byte flag on the block's disk slot.
+            # The directory already knows this key, so adding it again only saves memory. If the block has since been written to
+            # disk, the set replaces its copy of the key with a one-byte flag for that disk slot.
             self._reported.add(key)
 
     def rotate(self, max_keys: int) -> list[BlockKey]:
@@ -125,7 +127,7 @@ class Inventory:
 
     @property
     def is_reported(self) -> bool:
-        """Whether all changes have been reported."""
+        """Whether all changes to this pool's set of cached blocks have been reported to the cluster's directory."""
         return not self._unreported and not self._removed and not self._resync
 
 

@@ -36,7 +36,8 @@ _TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 
 # The limit on placements, which are (node, block) entries. At 150 bytes each, the index takes at most 3 GB.
 _MAX_PLACEMENTS = 20_000_000
-# The number of departed nodes' block entries that are freed on each announcement of a node. That takes 3 ms.
+# A node that departs leaves stale entries in the block index. The directory frees up to this many on each heartbeat from any
+# node, which takes 3 ms.
 _RECLAIM_BATCH = 2_000
 
 
@@ -107,7 +108,7 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
 
 
 def replicas(found: Iterable[tuple[NodeAddress, int]]) -> tuple[Replica, ...]:
-    """Convert (node, prefix length) pairs to replicas, longest prefix first."""
+    """Build a directory lookup's result from (node, number of leading blocks that it stores) pairs, longest match first."""
     ordered = sorted(found, key=lambda each: (-each[1], each[0].node, each[0].incarnation))
     return tuple(starmap(Replica, ordered))
 

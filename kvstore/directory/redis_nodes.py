@@ -42,13 +42,11 @@ KEYS = (
 )
 _READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
 
-# This Lua prelude starts every script on node announcements, and removes the expired nodes. If the data has another format
-# version, it returns that version and changes nothing; no script returns an integer otherwise. A missing format key means version
-# 1.
-#
-# Clients learn that a node has expired from an entry in the Redis stream `changes`. Scripts of earlier kvferry releases also
-# remove expired nodes, but write no such entry. So nodes of this release keep a second copy of their expiry times in the sorted
-# set `logged`, which those scripts leave alone, and from which this prelude can still write the entry.
+# This Lua code removes expired nodes, and runs at the start of every script that accesses the node list. If Redis holds a data
+# format other than version 1 (the default), it only returns that version. No other script result is an integer. Each expiry must
+# be published in the Redis stream `changes`, which clients follow. Earlier kvferry releases that share this Redis remove expired
+# nodes without publishing that. To catch those expiries too, the expiry times are duplicated in the sorted set `logged`, which
+# earlier releases do not touch.
 PRUNE = """
 local nodes, expiry, tags, tags_version, format_key, changes, logged = unpack(KEYS)
 local format = redis.call('GET', format_key)
@@ -91,12 +89,12 @@ return is_new and 'new'
 """
 )
 WITHDRAW = PRUNE + "forget(ARGV[1])"
-# This script tells a reader which nodes have changed. It takes the reader's cursor: the stream ID and the microseconds field of
-# the last change that it has seen. It returns the epoch (an ID that changes when Redis loses its data), the new cursor, whether
-# the list that follows has all nodes, and the nodes to read again.
-#
-# Its first ZREM removes nothing, and has two purposes. A Redis that is out of memory accepts all of a script's writes if the
-# first is a deletion. And a read-only replica rejects it, so the reader notices that it is not connected to the primary.
+# This Lua script lists the nodes whose directory entries have changed since a client's cursor. The cursor identifies the last
+# change that the client has seen, by its Redis stream ID and the microseconds of its timestamp. The script returns an ID that
+# changes when Redis loses its data (the epoch), the new cursor, whether all nodes are listed, and the list. The script's first
+# ZREM deliberately removes nothing. It lets the script run when Redis is out of memory, because Redis then allows a script's
+# writes if the first is a deletion. It also fails on a read-only replica, which tells the client that it is not connected to the
+# primary.
 _LIST_CHANGES = (
     PRUNE
     + """
@@ -164,7 +162,11 @@ return found
 
 
 class NodeMirror:
-    """A local copy of the node announcements in Redis. ``run`` runs a script there, and ``peer`` names the server in logs.
+    """A local copy of the list of live nodes, which announce themselves in Redis.
+
+    Args:
+        run: Runs a Lua script on the Redis server.
+        peer: The server's name in logs.
 
     Attributes:
         epoch: An ID of the Redis data set at the last read. It changes when Redis has lost its data, and once a day.
@@ -185,7 +187,10 @@ class NodeMirror:
         self._last_error: KvferryError | None = None
 
     async def list_nodes(self) -> tuple[NodeInfo, ...]:
-        """Return the live nodes, sorted. Unchanged nodes and listings are returned as the same objects as before. O(changes)."""
+        """Return the live nodes, sorted. Only the changes since the last call are fetched from Redis.
+
+        An unchanged node keeps its NodeInfo object, and if no node has changed, the same tuple is returned again.
+        """
         earlier_error = self._last_error
         async with self._lock:
             # A caller that waited behind a failed update gets the same error. Otherwise the callers' timeouts would add up.

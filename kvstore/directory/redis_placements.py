@@ -33,7 +33,8 @@ _BLOCKS_PER_CLEANUP = 512
 # One clean-up script scans this many Redis hashes (buckets), because Redis serves no other client meanwhile. That takes 1 ms at
 # 16 blocks per hash.
 _BUCKETS_PER_CLEANUP = 128
-# The interval between scans for block entries whose node has left. The first node that reports after it does the scan.
+# How often Redis is scanned for the block entries of nodes that have left. Once a scan is due, the next node to report its stored
+# blocks runs it.
 _CLEANING_MS = 5_000
 
 # This script records which blocks a node has stored and removed, in one partition of the directory's key space.
@@ -111,9 +112,10 @@ end
 if before then found[#found + 1] = same; found[#found + 1] = before end
 return found
 """
-# This script reads the hashes (shards) that list a departed node's block keys, from KEYS[2] on, until it has ARGV[2] keys. It
-# returns the number of shards read and the keys. It also renews KEYS[1], an expiring key that stops other nodes from starting the
-# same clean-up.
+# This Lua script lists a batch of a departed node's block keys, so that its directory entries can be deleted. KEYS[2] onward are
+# the Redis hashes that hold those block keys. The script reads whole hashes until it has ARGV[2] block keys, and returns the
+# number of hashes read and the block keys. KEYS[1] is a lock that keeps other nodes from starting the same clean-up, and is
+# renewed for ARGV[1] ms.
 _READ_SHARDS = """
 redis.call('DEL', KEYS[1])
 redis.call('SET', KEYS[1], '', 'PX', ARGV[1])
@@ -123,8 +125,8 @@ for i = 2, #KEYS do
   if #found >= tonumber(ARGV[2]) or i == #KEYS then return {i - 1, found} end
 end
 """
-# This script deletes the list of a departed node's block keys, and returns whether the node still has block entries in the
-# partition.
+# This script ends the cleanup after a departed node in one partition of the Redis key space, by deleting the node's list of block
+# keys. It returns whether any block there is still recorded as stored on that node.
 _FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) redis.call('DEL', KEYS[3]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
 _CLEAN = """
 local void = {}
@@ -176,11 +178,11 @@ def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
 
 
 def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, frozenset[bytes]], bool]:
-    """Decode the results of the Lua scripts that applied a node's report of stored and removed block keys.
+    """Decode Redis's replies, one per partition of the key space, to a node's report of stored and removed blocks.
 
-    The first result is the digest of the node's keys. The second has, by partition of the key space, IDs (tags) of nodes that
-    have block entries there. The caller should delete the entries of those that have left. The third says whether Redis lacked
-    the memory for some of the stored keys.
+    Return three items. The first is a digest of the block keys that Redis now lists for the node. The second maps partitions to
+    IDs of nodes that have entries there, so that the caller can clean up after nodes that have left. The third says whether Redis
+    dropped some keys for lack of memory.
     """
     blocks = 0
     xor = 0
@@ -253,10 +255,10 @@ async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> N
 
 
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Yield the Lua scripts that scan one partition of the directory and delete the block entries of departed or resynced nodes.
+    """Yield the Lua scripts that delete stale block locations from one partition of the Redis directory.
 
-    ``void`` has the IDs (tags) under which those nodes reported their blocks. Run the scripts one at a time, to keep Redis
-    responsive.
+    ``void`` has the node IDs whose entries are stale, because the node has left or has reported its blocks afresh under a new ID.
+    Run the scripts one at a time, to keep Redis responsive.
     """
     names = [b"%b:%d" % (_HASH_TAGS[partition], bucket) for bucket in range(_BUCKETS)]
     for start in range(0, _BUCKETS, _BUCKETS_PER_CLEANUP):

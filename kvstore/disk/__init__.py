@@ -1,12 +1,12 @@
 """Disk tier: KV blocks cached on local disks.
 
-A *slot* is the space of one block, a *record* says which block a slot holds, and a *format* is the files for one layout and
-fingerprint. A record's ``turn`` is the timestamp of its write. Read ``records.py`` first, and then ``index.py``.
+A *slot* is the disk space for one block. A *record* says which block a slot holds, and its ``turn`` field is the timestamp of the
+write. A *format* is the set of files for one model and KV layout. Read ``records.py`` first, and then ``index.py``.
 
-``records`` is the stored format and ``files`` its I/O. ``formats`` shares a directory between models, ``stripes`` joins several
-directories, and ``inactive`` reads a format that is not in use. ``backlog`` queues writes, and ``tiers`` merges the changes of
-memory and disk.
+``records`` defines the on-disk encoding, and ``files`` does the I/O. ``formats`` shares a directory between models, ``stripes``
+spreads blocks over several directories, and ``inactive`` reads the files of a model that is not in use. ``backlog`` queues
+writes. ``tiers`` reports changes to the blocks in memory and on disk as one feed.
 
-``index`` allocates slots, and ``victims`` decides what it evicts. It is built from ``record_table``, ``key_table``,
-``free_slots`` and ``slot_queues``, which keep ``rows`` in flat arrays. ``loading`` fills it, and ``search`` scans it.
+``index`` allocates slots, and ``victims`` chooses the blocks to evict. ``loading`` fills the index, and ``search`` scans it. Its
+data structures are in ``record_table``, ``key_table``, ``free_slots``, ``slot_queues`` and ``rows``.
 """

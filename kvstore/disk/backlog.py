@@ -18,11 +18,13 @@ __all__ = ["Backlog"]
 
 
 class Backlog:
-    """A FIFO queue of the blocks to write to disk. Evicted blocks are dropped from it, so it never outgrows the pool.
+    """A FIFO queue of the blocks to write to disk. Blocks evicted from memory leave it, so it never outgrows the pool.
 
-    The newest ``spared`` blocks are held back until newer ones follow. A write-back disk tier sets that number, so that it writes
-    a block only when the block is getting close to eviction from memory. If ``find_parent`` is given, the queue calls it to get
-    the key of a block's predecessor in its prefix, and saves memory by not storing those keys.
+    Args:
+        spared: How many of the newest blocks to hold back. A write-back disk tier uses this to write only blocks that are close
+            to eviction from memory.
+        find_parent: Returns the key of the previous block in a block's prompt. If it is given, the queue saves memory by not
+            storing those keys.
     """
 
     def __init__(self, spared: int = 0, find_parent: Callable[[BlockKey], BlockKey | None] | None = None) -> None:
@@ -56,10 +58,10 @@ class Backlog:
         self._spared = 0
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
-        """Queue the blocks that the pool has newly stored, and drop those that it has evicted.
+        """Update the queue of disk writes: add the blocks that the memory pool has stored, and drop those that it has evicted.
 
-        ``changes`` must start at :attr:`position`. ``written`` returns whether a key is already on disk, and so need not be
-        queued.
+        ``changes`` has the next events of the pool's log, and must start at :attr:`position`, where the previous call stopped.
+        ``written`` returns whether a key is already on disk, and so need not be queued.
         """
         self.position = changes.position
         if changes.is_snapshot:

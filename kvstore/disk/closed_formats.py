@@ -35,10 +35,11 @@ That happens if the model's fingerprint in the header is invalid, or has long va
 
 @dataclass
 class Tally:
-    """The blocks that an erase has removed from a disk and left on it.
+    """Counts the blocks that a bulk deletion (an erase) has removed from a disk, and the blocks that remain.
 
-    ``erased`` counts blocks by (digest of the model's weights, tenant ID). ``left`` counts them by (digest of the weights,
-    whether the block's tenant is known).
+    Attributes:
+        erased: The removed blocks, by (digest of the model's weights, tenant ID).
+        left: The remaining blocks, by (digest of the model's weights, whether the block's tenant is known).
     """
 
     erased: Counter[tuple[str, int]] = field(default_factory=Counter)
@@ -65,11 +66,14 @@ class _Files(NamedTuple):
 
 
 def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs: Cutoffs, *, is_whole: bool) -> Tally:
-    """Remove the blocks that the erases in ``cutoffs`` cover from disk directories, and zero all unused slots.
+    """Remove erased data from the disk cache files that are not in use, and zero the files' unused block slots.
 
-    A *format* is the files for one model and KV layout. Those at the ``active`` paths are skipped, and nothing else may change
-    the others meanwhile. ``is_whole`` means that ``drives`` has all of the pool's directories, so no block has its parent
-    elsewhere.
+    Each model and KV layout has its own set of files, called a format. Nothing else may change the files during this call.
+
+    Args:
+        active: The paths of the formats that are in use, which are skipped.
+        cutoffs: Maps each erase request to a timestamp. The data that it names is removed if it was stored before then.
+        is_whole: Whether ``drives`` has all of the pool's directories. If not, a prefix's earlier blocks may be on another drive.
     """
     by_header: dict[bytes, list[_Files]] = {}
     for directory, drive in drives.items():
@@ -92,13 +96,16 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
 
 
 def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int) -> None:
-    """Give new timestamps, from ``stamp`` on, to disk records that look erased but were written after the erase.
+    """Fix the timestamps of disk blocks that an older kvferry release wrote, so that they are not deleted by mistake.
 
-    After a downgrade, an earlier kvferry release writes small counters in place of timestamps, so its records seem older than any
-    erase and would be deleted after the next upgrade.
+    An erase (a bulk deletion) covers the blocks whose timestamps precede it. After a downgrade, the older release writes small
+    counters in place of timestamps, so even its new blocks appear to be covered.
 
-    ``swept_at`` is a time by which the sidecar had removed all erased records from the disk. If an index file was modified after
-    that, its records that look erased must therefore be new, and only those get new timestamps.
+    Args:
+        directory: The disk tier's directory.
+        cutoffs: The timestamps of the erases. Only blocks that they appear to cover are changed.
+        stamp: The first new timestamp to assign.
+        swept_at: A time by which all erased blocks had been removed. Only index files modified since then are changed.
     """
     if (lock := lock_for_sweep(directory)) is None:
         return

@@ -1,7 +1,8 @@
-"""Finds the disk records that an erase or ``remove_all`` covers. Pure (no I/O).
+"""Finds the blocks on disk that a bulk deletion covers, such as the erasure of a tenant's data. Pure (no I/O).
 
-A record's ``turn`` is the timestamp of its write to disk. For the first block of a value (bytes under a client's own key), it is
-the time at which the client put the value.
+A deletion, including a client's ``remove_all``, covers only data stored before it. Its time is therefore compared with the
+``turn`` field of each block's index record, which says when the block was written to disk. For the first block of data that a
+client put under its own key, ``turn`` is the time of the put instead.
 """
 
 from __future__ import annotations
@@ -15,17 +16,23 @@ from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.value_heads import MARKER_BYTES
 
 Cutoffs = Mapping[Floor, int]
-"""Maps each erase (``Floor``) to a timestamp. Data in its scope that this sidecar stored before then counts as erased."""
+"""Maps each bulk erase (a ``Floor``), such as that of one tenant's data, to a cutoff time.
 
-# The key of a client value's first block contains bytes that identify its tenant. This mask extracts them from the key's second
-# 64-bit word.
+The erase applies only to data that this sidecar stored before that time.
+"""
+
+# When a client stores a byte string, it can embed a tenant marker in the key of the string's first block. This mask extracts that
+# marker from the key's second 64-bit word.
 _MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)
 
 
 def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> Mask:
-    """Return a mask of the disk ``slots`` whose blocks an erase covers.
+    """Return a mask of the disk ``slots`` whose blocks must be removed because of an erase request.
 
-    ``rows`` are the index records of one model, and ``weights`` is the digest of that model's fingerprint.
+    Args:
+        rows: The disk index of one model, with a row for each slot.
+        cutoffs: For each erase request, the timestamp before which the stored data in its scope counts as erased.
+        weights: The digest that identifies the model.
     """
     by_tenant: dict[int, int] = {}
     for_all = 0
@@ -43,11 +50,11 @@ def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> M
 
 
 def select_removed_values(rows: Rows, slots: Slots, cutoffs: Cutoffs, *, is_whole: bool) -> Mask:
-    """Return a mask of the disk ``slots`` that hold blocks of client values which ``remove_all`` has removed.
+    """Return a mask of the disk ``slots`` whose data a tenant has deleted with the key-value API's ``remove_all``.
 
-    Only the key of a value's first block identifies its tenant, so other blocks are traced to it through their parents.
-    ``is_whole`` means that ``slots`` cover every disk directory. Blocks that predate the removal and whose first block is missing
-    are then selected too: they may belong to a removed value, and cannot be read anyway.
+    A value is stored as a chain of blocks, and only the first block's key identifies the tenant. Set ``is_whole`` if ``slots``
+    cover all disks. A chain that lacks its first block is then known to be unreadable. It is selected too if it predates the
+    deletion, because it may hold that tenant's data.
     """
     floors = {floor: cutoff for floor, cutoff in cutoffs.items() if floor.scope.marker}
     if not floors or not len(slots):

@@ -183,9 +183,10 @@ class DiskFiles:
         self.write_records([record for _, record in blocks])
 
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
-        """Write blocks' data to their disk slots, after erasing the slots' old index records.
+        """Write blocks' data to disk, after clearing the index records of the blocks that they overwrite.
 
-        Each of ``blocks`` is a slot in the page-aligned buffer ``memory``, and the record that names the slot on disk.
+        Each item of ``blocks`` is a pair: the block's position in the page-aligned buffer ``memory``, counted in blocks, and its
+        new index record, which says where on disk it goes.
         """
         for place, first, count in _coalesce(blocks):
             write_all(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)

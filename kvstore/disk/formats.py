@@ -54,9 +54,9 @@ def scan_index(path: Path) -> Iterator[tuple[Slots, Rows]]:
 
 
 class FormatSpace:
-    """Finds room for the current model's files in a locked directory, by shrinking those of earlier models and KV layouts.
+    """Frees disk space for the current model's KV files by shrinking those of earlier models and KV layouts.
 
-    Raises OSError if the disk fails.
+    The caller must hold the lock on ``directory``, which contains all these files. Raises OSError if the disk fails.
 
     Attributes:
         path: Where the current model's files are, or are to be created.
@@ -91,7 +91,7 @@ class FormatSpace:
             self._shrink(oldest, max(0, oldest.nbytes - missing) // (oldest.slot_bytes + RECORD_BYTES))
 
     def touch(self) -> None:
-        """Mark the current model's files as the most recently used, so that a later model takes their space last."""
+        """Mark the current model's files as just used, so that they are evicted last when another model needs disk space."""
         now = time.time_ns()
         os.utime(self.path / "index", ns=(now, now))
 
@@ -123,14 +123,13 @@ class _Inactive:
 
     @classmethod
     def measure(cls, path: Path) -> _Inactive:
-        """Measure the disk tier's files at ``path``: their number of slots, slot size and time of last use.
+        """Return the capacity in blocks, the bytes per block and the time of last use of the disk cache at ``path``.
 
-        The caller needs the slot size to truncate the files to fewer slots. The header may hold only digests of the layout's
-        values, so the slot size is computed as the size of the file ``blocks`` divided by the number of records in the file
-        ``index``.
+        The cache belongs to a model or layout that is not in use, and the caller needs these sizes to shrink it. Its header may
+        not state the bytes per block, so they are computed as the data file's size divided by the number of index records.
 
-        A resize shrinks ``index`` first and grows it last, so a crash in between can only make the result too large. A truncation
-        then keeps too many bytes, but never cuts off a block that should stay.
+        A crash during a resize can only make that result too large, because the index shrinks first and grows last. This is safe:
+        shrinking then frees less space, but never cuts off a block that should stay.
         """
         try:
             index = (path / "index").stat()

@@ -25,7 +25,10 @@ _CORRUPT = bytes(DESCRIPTION_BYTES)
 
 
 def seal_header(header: bytes) -> bytes:
-    """Add a checksum, encoded as whitespace, to an index header from ``make_header``, if its padding has room."""
+    """Return the JSON header of a disk index file with a checksum at the end of its padding, if there is room.
+
+    The checksum is encoded as spaces and tabs, so that earlier kvferry releases ignore it.
+    """
     if header[_SEAL_START:].strip():
         return header
     return header[:_SEAL_START] + _compute_seal(header)
@@ -34,7 +37,10 @@ def seal_header(header: bytes) -> bytes:
 # The result is cached: searching for a flipped bit takes up to 0.2 s, and opening a disk reads its header several times.
 @lru_cache(maxsize=32)
 def repair_header(header: bytes) -> bytes:
-    """Return a stored header as it was written, or zeros if it is damaged beyond repair."""
+    """Return the header of a disk cache file, after correcting a single flipped bit if it has one.
+
+    Return all zeros if the header is damaged beyond repair.
+    """
     if len(header) < DESCRIPTION_BYTES or _has_valid_seal(header):
         return header
     if b"\t" in header[_SEAL_START:]:

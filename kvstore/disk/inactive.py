@@ -19,9 +19,11 @@ __all__ = ["InactiveFormat"]
 
 
 class InactiveFormat:
-    """A read-only snapshot of the blocks that ``directories`` hold for a layout and fingerprint. Thread-safe.
+    """Reads the blocks that an earlier model or KV layout has left in the disk tier's ``directories``. Thread-safe.
 
-    The tier may reclaim any block at any time, and :meth:`read` then misses it. Missing or unreadable files count as empty.
+    The blocks are listed once, at construction. If the disk tier reclaims one later, :meth:`read` reports a miss. Missing or
+    unreadable files count as empty.
+
     Construction and :meth:`read` block on the disk. No file stays open between calls.
     """
 

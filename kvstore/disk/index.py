@@ -47,13 +47,16 @@ class SlotBusyError(Exception):
 class DiskIndex:
     """Maps block keys to disk slots, and logs insertions and evictions in ``journal``.
 
+    A *record* is the metadata of one stored block. A block's *parent* is the block before it in its prefix, and its *children*
+    are those that directly follow it.
+
     To load a large index in steps, create it with ``allocated=()``, pass the records to ``slots.load``, connect them to their
     parents with :meth:`link`, and make the empty slots usable with :meth:`add_slots`. Meanwhile, another thread may use
     :meth:`get` and ``in``.
 
     Args:
-        slots: Number of slots on disk.
-        records: Existing records. If two have the same key, the newer one wins.
+        slots: Number of slots on disk. Each holds one block.
+        records: The records of the blocks that are already on disk. If two have the same key, the newer one wins.
         quotas: Block limits by tenant ID.
         allocated: The slots that already have space in the files, and so may be written. By default, all do.
         lifetimes: Learns which blocks to evict. Without it, the least recently used ones go first.
@@ -62,8 +65,8 @@ class DiskIndex:
         slots: Each slot's record. Callers may change it only while they load the index.
         reported: The keys that this node has reported to the cluster directory.
         num_children: A live view of the number of children on disk of each key that has any.
-        num_tails: A live view of how many sliding windows or recurrent states of a hybrid model (tails) are attached to each key.
-            Only a key's first 256 children are examined.
+        num_tails: Like ``num_children``, but counts only children that hold a hybrid model's sliding window or recurrent state
+            (tails). Only a key's first 256 children are examined.
     """
 
     def __init__(
@@ -117,7 +120,10 @@ class DiskIndex:
         return self._turn
 
     def link(self) -> None:
-        """Make the loaded records evictable, and connect them to their parents. O(slots); call it once."""
+        """Finish loading the index: link each block to the preceding block of its prefix, and make the blocks evictable.
+
+        Call this only once. It takes time proportional to the number of disk slots.
+        """
         table = self.slots
         rows = self.slots.rows
         for slots in map(table.list_used, table.list_chunks()):
@@ -169,13 +175,16 @@ class DiskIndex:
         return self._victims.select_leaves(slots)
 
     def get_ranks(self, slots: Slots) -> Slots:
-        """Return the eviction rank of each of ``slots``. Of two leaf blocks, the one with the higher rank is evicted later."""
+        """Return the position in the eviction order of the block in each of the disk ``slots``.
+
+        Of two blocks without children in the prefix tree, the one with the higher number is evicted later.
+        """
         return self._victims.get_ranks(slots)
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return one of the disk ``slots`` for each point where stored prefixes branch.
+        """Filter the disk ``slots`` down to one block for each point where stored prefixes branch.
 
-        Where several blocks have the same parent block, the one that heads the parent's list of children represents them.
+        A slot is kept if its block is the first of several children of the same parent block.
         """
         return self._children.select_forks(slots[has_parent(self.slots.rows[slots])])
 
@@ -348,9 +357,10 @@ class DiskIndex:
 
 
 class _Counts(Mapping[BlockKey, int]):
-    """Maps each key to its number of child blocks on disk. Iterating visits all slots.
+    """Maps a block's key to the number of blocks on disk that directly continue its prefix.
 
-    If ``tails_only`` is set, only children that start a hybrid model's sliding window or recurrent state count.
+    Iterating scans the whole disk index. With ``tails_only``, a block counts only if it is the first of a hybrid model's stored
+    sliding window or recurrent state.
     """
 
     def __init__(self, table: RecordTable, children: Children, *, tails_only: bool) -> None:

@@ -210,7 +210,8 @@ class Children:
         firsts = self._first.get_at(positions)
         heads = siblings[starts]
         ends = siblings[starts + counts - 1]
-        # Link each parent's new children into a list, and insert that after the parent's first child.
+        # Blocks that directly follow the same block in a prefix are siblings, and form a doubly linked list. Chain the new
+        # siblings together, and splice each chain in after the head of its list.
         following[siblings[:-1]] = siblings[1:]
         previous[siblings[1:]] = siblings[:-1]
         following[ends] = seconds = following[firsts]
@@ -220,7 +221,10 @@ class Children:
         previous[firsts] -= counts
 
     def select_leaves(self, slots: Slots) -> Slots:
-        """Return those of the disk ``slots`` whose blocks have no child. ``slots`` must be in ascending order, and all in use."""
+        """Return those of the disk ``slots`` whose blocks are leaves of the prefix tree.
+
+        ``slots`` must be in ascending order, and each must hold a block.
+        """
         rows = self._rows
         blocks = slots[:-1]
         successors = slots[1:]
@@ -232,9 +236,10 @@ class Children:
         return slots[np.flatnonzero(self._first.find_all(rows[slots, KEY : KEY + 2]) == NONE)]
 
     def select_forks(self, slots: Slots) -> Slots:
-        """Return one of the disk ``slots`` for each parent block that has several children: that of the first child in its list.
+        """Return one of the disk ``slots`` for each point at which stored prefixes branch.
 
-        ``slots`` must contain only blocks that have a parent key.
+        Where several blocks follow the same parent block, the parent's first listed child is returned. Every block in ``slots``
+        must have a parent.
         """
         return slots[self._links[1][slots] < -1]
 

@@ -19,8 +19,8 @@ __all__ = ["Lifetimes"]
 # disk it takes only the fraction _MAX_RATE, because neighboring blocks are reused together and add little information.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
-# The model that predicts block reuse learns from a sample of recent evictions from memory. Its history covers enough evicted
-# blocks to fill the disk this many times, but holds at least _MIN_WINDOW and at most _MAX_WINDOW samples.
+# These set how much history the model that predicts block reuse learns from. It samples the latest blocks evicted from memory,
+# going back _WINDOW_DISKS times the disk's capacity. The number of samples is clamped to [_MIN_WINDOW, _MAX_WINDOW].
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
@@ -32,19 +32,22 @@ _MIN_FIT_INTERVAL = 128
 # disk has slots are converted to this many seconds.
 _MODEL_SECONDS_PER_DISK = 64.0
 _MAX_USES_PER_SLOT = 32
-# The learned times for which the disk keeps each kind of block are multiplied by this factor. Blocks are evicted in order of last
-# use plus that time, so smaller times bring the order closer to LRU. That limits the hits lost to noisy estimates when all kinds
-# of blocks are in fact reused about equally.
+# The disk evicts blocks in order of their last use plus a predicted lifetime. This factor scales the predictions down, which
+# brings the order closer to LRU. Noisy predictions then cost fewer hits when all blocks are about equally likely to be reused.
 _SHRINKAGE = 0.5
 
 
 class Lifetimes:
-    """Predicts how long a disk of ``num_slots`` slots should keep each block.
+    """Predicts how long the disk tier should keep each block after its eviction from memory.
 
-    ``num_mirrored`` of its blocks are also in host memory.
+    Time is measured by counting accesses to the disk's blocks, not in seconds.
+
+    Args:
+        num_slots: The disk's capacity in blocks.
+        num_mirrored: How many of the disk's blocks are also in host memory.
 
     Attributes:
-        max_lifetime: The upper bound on a predicted lifetime. Lifetimes are counted in block uses, not in seconds.
+        max_lifetime: The upper bound on a prediction.
     """
 
     def __init__(self, class_shape: tuple[int, ...], num_slots: int, num_mirrored: int) -> None:
@@ -61,7 +64,10 @@ class Lifetimes:
         self._lifetimes = [0] * math.prod(class_shape)
 
     def begin(self, key: BlockKey, class_: int, now: int) -> int:
-        """Record that a block was evicted from memory, and return how long the disk should keep it, counted in block uses."""
+        """Record that a block was evicted from memory, and return how long the disk cache should keep it.
+
+        The result and ``now`` are not in seconds. They use a logical clock that counts uses of the disk cache's blocks.
+        """
         if crc32(key) < self._max_hash:
             release = self._model.add_release(class_, now * self._seconds_per_use)
             self._waiting[key] = release, now

@@ -11,7 +11,8 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.rows import Mask, Slots, list_keys
 
-# A listing of the disk starts with up to this many prefixes that would be evicted last. Sorting that many takes about 1 ms.
+# A disk's blocks are reported to the cluster directory with the most valuable prefixes first: those that would be evicted last.
+# At most this many prefixes are sorted for that, which takes about 1 ms.
 _MAX_RANKED_PREFIXES = 1 << 14
 
 
@@ -40,9 +41,10 @@ def list_by_value(disk: DiskIndex, max_keys: int) -> Iterator[list[BlockKey]]:
 
 
 def _rank_leaves(disk: DiskIndex) -> Generator[list[BlockKey], None, list[int]]:
-    """Return the slots of the prefixes' last blocks that the disk would evict last, in that order.
+    """Find the prefixes that the disk would keep longest, and return the disk slot of each one's last block.
 
-    This generator yields an empty batch after each chunk of slots, so that the caller can do other work.
+    The prefix that would be evicted last comes first. While it scans, this generator yields empty lists so that the caller can do
+    other work.
     """
     best: Slots = np.zeros(0, np.int64)
     for start in disk.slots.list_chunks():

@@ -12,7 +12,7 @@ from kvferry.kvstore.disk.stripes import StripedFiles
 
 __all__ = ["prepare_changes", "read_keys"]
 
-_MAX_ERASED = 1024  # The maximum number of index records to erase in one call.
+_MAX_ERASED = 1024  # Loading a disk's index deletes its duplicate and over-quota records in batches of this size.
 
 
 def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], bool]) -> None:

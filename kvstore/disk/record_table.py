@@ -17,13 +17,14 @@ __all__ = ["RecordTable"]
 
 
 class RecordTable(Sequence[Record | None]):
-    """Each slot's record, or None. Lookups may run while another thread calls :meth:`load`.
+    """Stores the metadata record of the KV block in each disk slot. Indexing an empty slot returns None.
 
-    Raises OSError if there is not enough memory.
+    Lookups may run while another thread adds records with :meth:`load`. The constructor raises OSError if there is not enough
+    memory.
 
     Attributes:
-        rows: The records. The row of an empty slot has no meaning.
-        find: Returns the slot of a key, or NONE.
+        rows: The records as an array with one row per slot. The row of an empty slot has no meaning.
+        find: Returns the slot of the block with a given key, or the constant NONE if there is no such block.
     """
 
     def __init__(self, num_slots: int) -> None:
@@ -102,7 +103,7 @@ class RecordTable(Sequence[Record | None]):
         return older
 
     def list_used(self, start: int, count: int | None = None) -> Slots:
-        """Return those of the ``count`` slots from ``start`` on that have a record. ``count`` defaults to CHUNK_SLOTS."""
+        """Return the numbers of the occupied disk slots in [start, start + count). ``count`` defaults to CHUNK_SLOTS."""
         return np.flatnonzero(self._is_used[start : start + (count or CHUNK_SLOTS)]) + start
 
     def list_chunks(self) -> range:

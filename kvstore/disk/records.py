@@ -38,7 +38,8 @@ __all__ = [
 DESCRIPTION_BYTES = 4096
 _VERSION = 1
 _MAX_VALUE_BYTES = 256  # If an index header would overflow, values longer than this are replaced by their digests.
-_CONTENT = Struct("<16s16sQQQ")  # A record's fields: key, parent key, block checksum, write timestamp (turn) and tenant ID.
+# A block's entry in the disk index: key, parent block's key, checksum, write timestamp and tenant ID.
+_CONTENT = Struct("<16s16sQQQ")
 _SEAL = Struct("<Q")
 RECORD_BYTES = _CONTENT.size + _SEAL.size
 NO_RECORD = bytes(RECORD_BYTES)
@@ -101,9 +102,10 @@ def tenant_of(namespace: Namespace) -> int:
 
 
 def describe(layout: Layout, fingerprint: Fingerprint) -> bytes:
-    """Return JSON that identifies the format and content of a pool's blocks, padded to at least DESCRIPTION_BYTES.
+    """Return JSON that identifies a pool's model and block layout, whatever the pool's size.
 
-    The pool's size is excluded. Object names are derived from these exact bytes.
+    It is padded with spaces to at least DESCRIPTION_BYTES. Do not change these bytes, because names in object storage are derived
+    from them.
     """
     parts = {"fingerprint": json.loads(fingerprint.to_json()), "layout": json.loads(replace(layout, blocks=0).to_json())}
     return json.dumps({"version": _VERSION, **parts}, sort_keys=True).encode().ljust(DESCRIPTION_BYTES)

@@ -1,4 +1,7 @@
-"""Tracks the block keys that a node has reported to the cluster directory. A key whose block is on disk costs only one byte."""
+"""Tracks the block keys that a node has reported to the cluster directory.
+
+To save memory, a key that is already in the disk tier's index is tracked by a one-byte flag.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,11 @@ __all__ = ["ReportedKeys"]
 class ReportedKeys:
     """The set of block keys that a node has reported to the cluster directory.
 
-    To save memory, a key that is on disk is represented by a flag (mark) on its slot in ``table``.
+    ``table``, the disk tier's index, already has the keys of the blocks on disk. To save memory, this set keeps only a flag
+    (mark) for each of those.
 
     Attributes:
-        unmarked: The keys that have no such flag and are kept in full, in insertion order.
+        unmarked: The other reported keys, in insertion order.
         num_resets: How often :meth:`clear` was called.
     """
 
@@ -61,9 +65,10 @@ class ReportedKeys:
         self.num_resets += 1
 
     def unmark(self, record: Record) -> None:
-        """Keep a key in the set of reported keys although its block is leaving the disk.
+        """Keep remembering that a block's key was reported to the cluster directory, although the block is leaving the disk.
 
-        If a flag on the block's disk slot stood for the key, the flag is cleared and the key is kept in full.
+        To save memory, this is normally recorded only as a flag on the block's disk slot. If that flag is set, clear it and store
+        the key itself.
         """
         if self._marks[record.slot]:
             self._marks[record.slot] = False

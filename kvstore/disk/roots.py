@@ -18,9 +18,10 @@ __all__ = ["erase_root"]
 
 
 def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[BlockKey]:
-    """Durably erase ``key``, a block without a parent, from the index file for the model and layout in ``description``.
+    """Durably erase the block ``key``, a root of the prefix tree, from an index file of the disk tier.
 
-    Return the keys of the file's other blocks without a parent. Raises OSError.
+    ``directory`` has one index file per model and layout, and ``description`` selects it. Return the keys of the roots that
+    remain in that file. Raises OSError.
     """
     if (folder := find_format(directory, description)) is None:
         return ()

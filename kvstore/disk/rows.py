@@ -33,7 +33,8 @@ Rows = npt.NDArray[np.uint64]
 Slots = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
-# The column of each field in a row of 64-bit words. A key takes two columns.
+# Each record of the disk index is a NumPy row of 64-bit words, and these are its fields' columns. KEY and PARENT are 128-bit
+# block keys, so each takes two columns.
 KEY = 0
 PARENT = 2
 CHECKSUM = 4

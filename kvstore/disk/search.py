@@ -1,6 +1,6 @@
-"""Searches of a disk index for ``kvferry blocks`` and for listing values.
+"""Searches the disk tier's index, for the ``kvferry blocks`` command and to list the byte strings that clients stored.
 
-Each call searches one chunk of occupied disk slots, in about 1 ms.
+Each call searches only one chunk of the index, which takes about 1 ms.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ class KeyPattern:
 
     @classmethod
     def marked_by(cls, mark: Callable[[BlockKey], BlockKey]) -> KeyPattern:
-        """Return the pattern that matches all block keys that the function ``mark`` has tagged.
+        """Return a search pattern for one kind of block key, such as the keys of the first blocks of stored values.
 
-        ``mark`` must tag a key by overwriting fixed bytes of it with constants. The other bytes become wildcards.
+        ``mark`` is the function that labels a key as that kind. It must do so by setting fixed bytes of the key to constants. The
+        pattern requires those bytes and ignores the rest.
         """
         return cls(mark(BlockKey(bytes(KEY_BYTES))), mark(BlockKey(b"\xff" * KEY_BYTES)))
 
@@ -54,19 +55,22 @@ _TAILS = KeyPattern.marked_by(mark_tail)
 
 
 def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
-    """Return those of the disk ``slots`` whose blocks have no parent and whose keys sort after the key ``after``.
+    """Filter the disk ``slots`` to those that hold the first block of a prompt, with a key that sorts after ``after``.
 
-    Only the first 8 bytes are compared, so the result also includes all such blocks whose keys share those bytes with ``after``.
+    Only the first 8 bytes of the keys are compared, and ties are included.
     """
     rows = index.slots.rows[slots]
     return slots[~has_parent(rows) & (rows[:, KEY].byteswap() >= np.uint64(int.from_bytes(after[:8].ljust(8, b"\0"))))]
 
 
 def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:
-    """Select the disk blocks that mark where a stored prefix may end.
+    """Return those of the disk ``slots`` whose blocks mark the end of a stored prefix, for ``kvferry blocks`` to list.
 
-    They are the blocks without children, the first blocks of hybrid models' sliding windows and recurrent states, and, if
-    ``shared`` is set, one block after each point where prefixes branch.
+    A prefix ends at a block that no other block follows. For a hybrid model, it also ends wherever a sliding window or recurrent
+    state is stored, whose first block is then returned.
+
+    If ``shared`` is set, prefixes that several prompts share count too. Each is marked by one block just after the point where
+    the prompts diverge.
     """
     rows = index.slots.rows
     leaves = index.select_leaves(slots)

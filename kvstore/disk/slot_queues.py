@@ -16,17 +16,19 @@ _MAX_RECENT = 4
 
 
 class SlotQueues:
-    """Priority queues of disk slots for eviction, numbered from 1.
+    """Priority queues that decide which disk slot to evict next. The queues are numbered from 1.
 
-    Every slot has a priority, called its *rank*, and is in at most one queue. The lowest rank comes first.
+    Every slot has a priority, called its *rank*, and is in at most one queue. The lowest rank is evicted first.
 
-    Each queue knows the lowest rank in every group of about sqrt(slots) slots. An operation scans at most one group and those
-    minima, which takes NumPy microseconds. The slots that were pushed last stay out of the minima, so writing or evicting a
-    prefix, which removes each slot right after pushing it, scans nothing.
+    The slots are divided into groups of about sqrt(num_slots), and each queue caches every group's lowest rank. An operation
+    scans at most one group and that cache, which takes microseconds in NumPy.
+
+    The most recently pushed slots wait in a short separate list. This avoids all scans when a prefix is written or evicted,
+    because each of its slots is then removed right after it is pushed.
 
     Attributes:
         ranks: A view of each slot's rank. Assign to it only for a slot that is in no queue.
-        queues: A read-only view of each slot's queue, or NO_QUEUE.
+        queues: A read-only view of each slot's queue number, or NO_QUEUE.
     """
 
     def __init__(self, num_slots: int, num_queues: int) -> None:
@@ -36,8 +38,8 @@ class SlotQueues:
         self._minima = np.full((num_queues + 1, (num_slots >> self._shift) + 1), _NO_RANK)
         self._minima_views = [minima.data for minima in self._minima]
         self._recent: list[list[int]] = [[] for _ in self._minima]
-        # Caches each queue's lowest-priority disk slot as [slot], or [] if it has none. The few slots that were pushed last are
-        # excluded: they wait in _recent, and find_first() compares them with the cached slot.
+        # For each eviction queue, caches the disk slot with the lowest priority as [slot], or [] if there is none. The cache
+        # ignores the newly queued slots in _recent, which find_first() checks separately.
         self._firsts: dict[int, list[int]] = {}
         self.ranks = self._ranks.data
         self.queues = self._queues.data

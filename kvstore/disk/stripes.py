@@ -57,14 +57,14 @@ class Drive:
 
 
 class StripedFiles:
-    """Reads and writes blocks that are striped over ``directories``, using ``nbytes`` in each. The caller must have locked them.
+    """Reads and writes KV blocks that are striped over ``directories``, using up to ``nbytes`` of space in each.
 
-    Methods raise DirectoryError if a disk fails. After one of ``drives`` has timed out, every call fails, because the abandoned
-    I/O may still write into its buffer.
+    The caller must have locked the directories. Methods raise DirectoryError if a disk fails. After an I/O timeout, every call
+    fails, because the abandoned I/O may still write into its buffer.
 
     Attributes:
-        slots: The number of block slots once the files of earlier models have given up all their space. Until then, only the
-            slots that :meth:`list_allocated` returns may be used.
+        slots: The full capacity, in blocks. Files of previously served models may still take up part of that space, so use only
+            the slots that :meth:`list_allocated` returns.
         paths: Where the current model's files are, within each of ``directories``.
     """
 
@@ -111,7 +111,7 @@ class StripedFiles:
 
     @property
     def can_grow(self) -> bool:
-        """Whether the files of earlier models or layouts still occupy enough space for another block of the current one."""
+        """Whether the current model's disk files can still grow, by taking space from those of earlier models or KV layouts."""
         return any(files.slots < self._slots_each for files in self._files)
 
     def list_allocated(self) -> list[int]:
@@ -125,7 +125,10 @@ class StripedFiles:
                 yield self._join(number, np.arange(first, min(first + CHUNK_SLOTS, files.slots)))
 
     def grow(self) -> list[int]:
-        """Take some disk space from the files of earlier models or layouts in each directory, and return the new slots."""
+        """Enlarge the block files in each disk directory by one increment, and return the numbers of the new block slots.
+
+        The space is reclaimed from files that were left by previously served models or KV layouts.
+        """
         step = max(1, min(int(self._slots_each * _GROWTH_FRACTION), _MAX_GROWTH_BYTES // self.slot_bytes))
         added: list[int] = []
         for number, (space, files) in enumerate(zip(self._spaces, self._files, strict=True)):
@@ -136,7 +139,10 @@ class StripedFiles:
         return added
 
     def scan(self) -> Iterator[tuple[Slots, Rows]]:
-        """Yield the valid records in chunks. The directories take turns, because a prefix is spread over all of them."""
+        """Yield the valid entries of the on-disk block index in chunks.
+
+        It alternates between the drives' directories, because a prefix's blocks are striped over all of them.
+        """
         for first in range(0, self._slots_each, CHUNK_SLOTS):
             for number, files in enumerate(self._files):
                 slots, rows = self._run(number, partial(files.read_rows, first, CHUNK_SLOTS))

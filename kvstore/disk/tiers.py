@@ -31,11 +31,13 @@ class Pool(Protocol):
 
 
 class Tiers:
-    """A single-reader change feed in which a block is stored as long as it is in the pool or on disk.
+    """Merges the store and evict events of a memory pool and its disk tier into one feed, for a single reader.
+
+    A block counts as stored as long as either of them has it.
 
     Attributes:
-        is_listing: Whether the feed goes on listing the blocks that were on disk before it started. A reader sets it to False
-            while it cannot forward keys, so that they do not pile up in its memory.
+        is_listing: Whether to continue the initial listing of the blocks that were already on disk. The reader pauses the listing
+            while it cannot forward the keys, so that they do not pile up in its memory.
     """
 
     def __init__(self, pool: Pool, disk: DiskIndex) -> None:
@@ -49,7 +51,10 @@ class Tiers:
         self._num_resets: int | None = disk.reported.num_resets
 
     def from_now(self) -> Tiers:
-        """Return a new change feed that reports only future changes. Its reader must start at the current :attr:`position`."""
+        """Return a new feed of the blocks that the pool and disk store or remove from now on, without the existing ones.
+
+        The caller must start reading it at :attr:`position`, the current end of the pool's change log.
+        """
         reader = Tiers(self.pool, self.disk)
         reader._position = self.disk.journal.position
         reader._num_resets = None
@@ -65,11 +70,12 @@ class Tiers:
         return self._position != self.disk.journal.position
 
     def changes(self, position: int) -> Changes:
-        """Return the changes in both tiers since the pool's journal ``position``.
+        """Return which blocks were stored or removed, in memory or on disk, since ``position`` in the pool's change log.
 
-        If the reader has fallen behind a journal, or the set of keys reported to the directory was cleared, all blocks on disk
-        are listed again. They arrive in one batch per call, so that a large disk does not stall the event loop. An event may
-        repeat, but it always reflects the current state.
+        An event may repeat, but it always reflects the block's current state.
+
+        All blocks on disk are reported again if the caller has missed log entries, or if its set of reported keys was cleared.
+        That report is spread over several calls, so that a large disk does not stall the event loop.
         """
         return self._merge(self.pool.changes, position, sys.maxsize)
 

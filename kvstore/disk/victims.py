@@ -14,8 +14,8 @@ from kvferry.kvstore.disk.slot_queues import NO_QUEUE, SlotQueues
 
 __all__ = ["Victims"]
 
-# The disk evicts the block with the lowest rank first. A rank's bits from this one up say whether the block is ordinary, retained
-# or pinned. The lower bits hold the time of its last use plus the time for which it should be kept.
+# Each block on disk has an integer priority, and the lowest is evicted first. The bits from this position up hold its level of
+# protection from eviction, such as being pinned. The lower bits hold the time of its last use plus how long it should be kept.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
 # At start-up, a disk block's write time in nanoseconds becomes its eviction priority, and is shifted right by this many bits to
@@ -65,7 +65,10 @@ class Victims:
         self._leaves.ranks[slot] = level << _LEVEL_SHIFT | self._time + self._max_lifetime
 
     def use(self, key: BlockKey, slot: int) -> None:
-        """Postpone a block's eviction from disk, because it is entering host memory. ``slot`` is NONE if it is not on disk."""
+        """Count a block's arrival in host memory as a use, which postpones the eviction of its copy on disk.
+
+        ``slot`` is that copy's position on disk, or NONE if there is no copy.
+        """
         if self._lifetimes:
             self._lifetimes.end(key, self._time)
         self._renew(slot, self._max_lifetime)
@@ -73,8 +76,9 @@ class Victims:
     def release(self, key: BlockKey, slot: int, class_: int) -> None:
         """Set how long the disk keeps a block that was just evicted from host memory.
 
-        The time depends on how soon blocks with a similar history of use, the group ``class_``, tend to be reused. ``slot`` is
-        the block's disk slot, or NONE if it is not on disk.
+        Args:
+            slot: The block's position on disk, or NONE if it is not on disk.
+            class_: The ID of a group of blocks with similar past use. The time depends on how soon they tend to be reused.
         """
         self._renew(slot, self._lifetimes.begin(key, class_, self._time) if self._lifetimes else 0)
 

@@ -1,4 +1,4 @@
-"""Removes the contents of slots from a ``blocks`` file, and keeps their space reserved."""
+"""Zeroes KV blocks in the disk tier's data file, and keeps their disk space reserved."""
 
 from __future__ import annotations
 

@@ -121,4 +121,4 @@ class Policy(ABC):
         """
 
     def prepare_eviction(self, count: int) -> None:  # noqa: B027 - optional
-        """Update the policy's state before ``count`` blocks are evicted."""
+        """An optional hook that lets a policy bring its eviction order up to date before ``count`` blocks are evicted."""

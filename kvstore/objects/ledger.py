@@ -17,10 +17,12 @@ LEDGER_NAME = "erasures"
 
 @dataclass(frozen=True)
 class Ledger:
-    """The bucket's record of erases. Any sidecar may overwrite it, and each restores the erases that it finds missing.
+    """An object in the bucket that lists the bulk deletions (erases) and tracks their progress.
+
+    Sidecars may overwrite each other's updates, so each adds back the erases that it finds missing.
 
     Attributes:
-        floors: For each scope (a tenant, a model's weights, or everything), the timestamp of its latest erase.
+        floors: For each scope (one tenant's data, one model's, or everything), the timestamp of its latest erase.
         swept: For each scope, the timestamp up to which its objects have actually been deleted.
         sweeper: The sidecar that is deleting objects, if any. It keeps renewing ``stamp``.
         stamp: When the ledger was written, in nanoseconds on the clock that all sidecars share.
@@ -39,7 +41,11 @@ class Ledger:
 
     @staticmethod
     def decode(data: bytes) -> Ledger:
-        """Parse the first intact one of the object's two checksummed copies. If both are corrupt, return an empty ledger."""
+        """Parse the bucket object that lists which tenants' and models' data has been erased.
+
+        The object holds two checksummed copies of the list, and the first intact one is used. If both are corrupt, the result is
+        empty.
+        """
         for line in data.split(b"\n"):
             checksum, _, text = line.partition(b" ")
             if checksum != xxhash.xxh3_64_hexdigest(text).encode():

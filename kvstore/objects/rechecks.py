@@ -30,10 +30,10 @@ class Rechecks:
             self._waiting.update(dict.fromkeys(ends))
 
     def record_upload(self) -> None:
-        """Add one token to the rate limiter for checks that objects still exist. Call this after each upload.
+        """Record an upload, which allows one extra check that an object has not expired from the object store.
 
-        An object that a check finds missing is uploaded again, which thus allows the next check. So the rate limit does not slow
-        the repair of a long prefix whose objects have all expired.
+        These checks are rate-limited, and an object that is found missing is uploaded again. The extra check keeps the limit from
+        slowing the repair of a long prefix whose objects have all expired.
         """
         self._allowance += 1
 

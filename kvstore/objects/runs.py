@@ -44,7 +44,7 @@ This is half of the shortest expiry that S3 offers.
 Bytes = npt.NDArray[np.uint8]
 
 Run = tuple[Stored, ...]
-"""The blocks of one object: consecutive blocks of a prefix, or of a hybrid model's sliding window or recurrent state."""
+"""The consecutive KV blocks that one object in the bucket holds, of a prefix, a sliding window or a recurrent state."""
 
 
 class Origin(NamedTuple):
@@ -71,22 +71,23 @@ def name_of(folder: str, keys: Sequence[BlockKey]) -> str:
 
 
 def name_short_run(folder: str, last: BlockKey) -> str:
-    """Return the object name of a run of fewer than RUN_BLOCKS blocks that ends with the block ``last``."""
+    """Return the name of an object that holds fewer blocks than the usual RUN_BLOCKS. ``last`` is its last block's key."""
     return f"{locate_extras(folder, last)}/{last.hex()}.short"
 
 
 def name_tail_run(folder: str, boundary: BlockKey, index: int) -> str:
-    """Return the name of one of the objects that hold a hybrid model's sliding window or recurrent state (its tail).
+    """Return the name of an object that holds part of a hybrid model's sliding window or recurrent state for a prefix.
 
-    ``boundary`` is the last key of the prefix to which the tail belongs, and ``index`` counts the objects from the tail's end.
+    ``boundary`` is the key of the prefix's last block. ``index`` numbers the parts, starting with the last.
     """
     return f"{folder}/{boundary.hex()}.tail{index}"
 
 
 def split_tail(tail: Run) -> list[Run]:
-    """Split the blocks of a hybrid model's sliding window or recurrent state into one group per object, last group first.
+    """Split the blocks of a sliding window or recurrent state into groups, each to be uploaded as one bucket object.
 
-    Counting from the end gives all uploaders the same groups, even if one of them includes some earlier blocks.
+    The groups are cut and returned from the end backwards. All sidecars thus produce the same objects, even if some of them also
+    upload earlier blocks.
     """
     return [tail[max(0, end - RUN_BLOCKS) : end] for end in range(len(tail), 0, -RUN_BLOCKS)]
 
@@ -97,10 +98,10 @@ def count_blocks(object_bytes: int, block_bytes: int) -> int:
 
 
 def locate_extras(folder: str, page: BlockKey) -> str:
-    """Return the bucket subfolder for the auxiliary objects whose last block has the key ``page``.
+    """Return the bucket subfolder for the extra objects of the prefix whose last block has the key ``page``.
 
-    These are partly filled objects (fewer than RUN_BLOCKS blocks), and those with data that SGLang's HiCache keeps outside its
-    main KV pool.
+    A regular object holds a fixed number of KV blocks. An extra object holds either the leftover blocks at the end of a prefix,
+    or data that SGLang's HiCache keeps outside its main KV pool.
     """
     return f"{folder}/{get_page_id(page).hex()}"
 

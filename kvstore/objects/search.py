@@ -29,9 +29,10 @@ class BucketSearch:
     Every method raises KvferryError if the object store fails.
 
     Attributes:
-        has_batches: The engine is SGLang, which stores and reads a prefix in batches that can start and end at any block.
-        has_tails: The engine is vLLM with a hybrid model.
-        has_short_runs: Objects may hold fewer than RUN_BLOCKS blocks, as they do for SGLang and for vLLM's hybrid models.
+        has_batches: Whether a prefix is stored and read in batches that can start and end at any block, as SGLang does.
+        has_tails: Whether a prefix may have extra objects for its sliding windows or recurrent states (tails), as with vLLM's
+            hybrid models.
+        has_short_runs: Whether an object may hold fewer than the usual RUN_BLOCKS blocks. This is so in both cases above.
     """
 
     def __init__(self, bucket: Bucket, folder: str, fingerprint: Fingerprint, block_bytes: int) -> None:
@@ -69,9 +70,11 @@ class BucketSearch:
     async def find_tail(self, boundary: BlockKey, num_blocks: int) -> list[str]:
         """Return the names of the objects that hold a hybrid model's sliding-window KV or recurrent state, in token order.
 
-        ``boundary`` is the last block key of the prefix that this data belongs to. The result is empty if too few objects exist
-        to hold ``num_blocks`` blocks. The objects may hold more, because vLLM's previous checkpoint of the window or state is
-        uploaded with them.
+        The objects may also hold an earlier snapshot of the window or state, which was uploaded with it.
+
+        Args:
+            boundary: The key of the last block of the prefix whose window or state is wanted.
+            num_blocks: The size of the window or state. The result is empty if too few objects exist to hold that many blocks.
         """
         min_runs = -(-num_blocks // RUN_BLOCKS)
         num_runs = min_runs - 1
@@ -82,10 +85,10 @@ class BucketSearch:
         return [name_tail_run(self._folder, boundary, index) for index in reversed(range(num_runs))]
 
     async def list_dependents(self, key: BlockKey) -> list[ObjectInfo]:
-        """List the auxiliary objects of the prefix that ends at the block ``key``.
+        """List the extra objects that the bucket stores for the end of the prefix whose last block is ``key``.
 
-        They hold the prefix's last blocks if those do not fill a whole object, and a hybrid model's sliding-window KV or
-        recurrent state. No inference request waits for this call, so it uses a long timeout.
+        Such an object holds either leftover blocks that are too few for a full-size object, or a hybrid model's sliding-window KV
+        or recurrent state. No inference request waits for this call, so it uses a long timeout.
         """
         found: list[ObjectInfo] = []
         if self.has_batches:

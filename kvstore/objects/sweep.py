@@ -28,14 +28,15 @@ _CLOCK_MARGIN = 2 * SECOND
 
 
 class BucketSweep:
-    """Deletes a bucket's erased objects. Its methods raise KvferryError if the object store fails.
+    """Deletes the objects in a bucket that erase requests cover. Its methods raise KvferryError if the store fails.
 
-    ``floors`` maps each erased scope, such as a tenant, to the timestamp before which its objects must be deleted. For each
-    deleted object, ``on_erased`` receives the digest of the model's weights, the tenant ID (None if the object was deleted
-    unread), and the number of blocks.
+    Args:
+        floors: Maps each scope to erase, such as a tenant, to a timestamp. The scope's older objects are deleted.
+        on_erased: Called for each deleted object with its model's weights digest, its tenant ID and its number of blocks. The
+            tenant ID is None if the object was deleted without being read.
 
     Attributes:
-        left: The number of blocks that were seen and kept, by (digest of the weights, whether their tenant is known).
+        left: Counts the blocks that the scan saw and kept. The key is (weights digest, whether their tenant is known).
     """
 
     def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str, int | None, int], None]) -> None:
@@ -45,10 +46,10 @@ class BucketSweep:
         self._on_erased = on_erased
 
     async def sweep_all(self, clock_lead: int | None) -> None:
-        """Scan the whole bucket and delete the objects that an erase covers.
+        """Scan the whole bucket and delete the objects that were written before their tenant or model was erased.
 
-        ``clock_lead`` is the most by which the sidecars' shared clock can be ahead of the object store's, in nanoseconds, or None
-        if that is unknown.
+        Erases are dated by the sidecars' clock, but modification times come from the object store's. ``clock_lead`` is how far
+        the sidecars' clock can be ahead, in nanoseconds, or None if that is unknown.
         """
         for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
             if any(scope.weights in ("", _get_weights(folder)) for scope in self._floors):
@@ -80,9 +81,10 @@ class BucketSweep:
                 other_folders.add(folder)
 
     def find_stamp(self, name: str, tenant: int | None) -> int:
-        """Return the timestamp of the latest erase that covers ``tenant`` and the model of the object ``name``, or 0.
+        """Return the cutoff timestamp for the bucket's object ``name``, which must be deleted if it was written earlier.
 
-        The object must be deleted if it is older. If ``tenant`` is None, only erases that cover all tenants are considered.
+        The cutoff comes from the latest request to erase data that covers ``tenant`` and the object's model, and is 0 if there is
+        none. If ``tenant`` is None, only requests that cover all tenants count.
         """
         weights = _get_weights(name)
         scopes = (Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))
@@ -98,12 +100,12 @@ class BucketSweep:
                 await run_each(visit, [found for found in page if _NAME.fullmatch(found.name)])
 
     async def _visit(self, found: ObjectInfo, clock_lead: int | None) -> None:
-        # Convert the object's modification time to the sidecars' clock, as an upper bound on when its data was written. If the
-        # bound is before an erase of all tenants, the object can be deleted unread. Otherwise the timestamp inside the object
-        # decides, but is capped at this bound, so that an object does not escape an erase because its uploader's clock was ahead.
+        # To decide whether an erase covers this object, compute the latest time at which it can have been written, on the
+        # sidecars' clock. If all tenants were erased after that time, the object can be deleted unread. Otherwise the uploader's
+        # timestamp inside the object decides. It is capped at this time, in case the uploader's clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
-        # Deleted blocks must be counted for the erase's report. A full object has RUN_BLOCKS blocks, and so needs no download.
-        # Objects that may have fewer are named with a dotted suffix, and their trailers must be downloaded to count the blocks.
+        # An erase reports how many blocks it deleted. An object with no dot in its name always has RUN_BLOCKS blocks. Any other
+        # may have fewer, so its count must be downloaded from the metadata at its end.
         is_full_run = "." not in found.name
         if is_full_run and written_by < self.find_stamp(found.name, None):
             await self._remove(found)
@@ -145,10 +147,10 @@ def _get_weights(name: str) -> str:
 
 
 def _holds_value(found: ObjectInfo) -> bool:
-    """Return whether an object holds clients' key-value data (values) instead of a model's KV.
+    """Return whether a bucket object holds opaque values that a client has put, instead of a model's KV cache.
 
-    The fingerprint of such data depends only on the block size, so it can be computed from the object's size and compared with
-    the digest in its name.
+    An object's name includes a hash that identifies its model. Opaque values use a placeholder model that depends only on the
+    block size, so the hash to expect can be computed from the object's size.
     """
     block_bytes = (found.nbytes - TRAILER_BYTES) // RUN_BLOCKS
     return Fingerprint(f"{VALUES_MODEL}{block_bytes}", "", "uint8").digest() == _get_weights(found.name)

@@ -22,7 +22,7 @@ ROW_WORDS = 3
 ROW_BYTES = 8 * ROW_WORDS
 FROM_PEER = 0
 FROM_EARLIER_RUN = 1
-"""Where a logged put or delete came from: a peer, this sidecar before a restart, or (higher numbers) one of its pools."""
+"""The origin of a put or delete that this sidecar logged before it restarted. Higher numbers identify local pools."""
 
 _ORIGIN = 3
 _PREVIOUS = 4
@@ -31,15 +31,17 @@ _ENTRY = Struct("=5q")
 
 
 class Marks(NamedTuple):
-    """The timestamps that describe how complete a sidecar's bounded log of puts or deletes is.
+    """Timestamps that tell which entries may be missing from a sidecar's log of clients' puts or deletes.
 
-    A full log overwrites its oldest entries. ``horizon`` is the newest timestamp that this log has overwritten, and
-    ``own_horizon`` the newest among the changes that this sidecar made itself. ``fleet_horizon`` is the highest ``own_horizon``
-    of any sidecar. ``received`` is the newest change that peers have sent, and peers' changes up to ``missed`` may never have
-    arrived.
+    Sidecars exchange these entries, and a full log overwrites its oldest ones. The timestamps are saved to a file, because they
+    cannot be recomputed from the remaining entries after a restart.
 
-    The sidecar saves these timestamps in its state file, because it cannot recompute them from the log's remaining entries after
-    a restart.
+    Attributes:
+        horizon: The time of the newest overwritten entry.
+        own_horizon: The time of the newest overwritten entry that originated on this sidecar.
+        fleet_horizon: The highest ``own_horizon`` of any sidecar.
+        received: The time of the newest entry received from a peer.
+        missed: The time up to which peers may have overwritten entries before this sidecar received them.
     """
 
     horizon: int = 0
@@ -50,19 +52,20 @@ class Marks(NamedTuple):
 
 
 class ChangeLog:
-    """A ring buffer of the latest ``capacity`` puts or deletes of values, with a hash index by key. Positions count from 1.
+    """Logs when clients put or deleted values in the store, so that sidecars can recognize stale copies of a value.
 
-    Each entry links to the previous one in its hash bucket. Such a list ends at the first entry that the ring has overwritten.
+    The log is a ring buffer of the latest ``capacity`` changes, made on this sidecar or received from peers. Positions in it
+    count from 1. For lookups by key, each entry links to the previous one in its hash bucket, until that one is overwritten.
 
     Attributes:
         end: The position of the next change.
-        own_end: The position after the last change that this sidecar made.
-        own_start: The position after the last of this sidecar's own changes that has been overwritten.
-        horizon: The latest timestamp among the overwritten changes.
-        own_horizon: The latest timestamp among the overwritten changes that this sidecar made.
+        own_end: The position after this sidecar's newest change.
+        own_start: The position after this sidecar's newest overwritten change.
+        horizon: The timestamp of the newest overwritten change. The log may be incomplete up to this time.
+        own_horizon: Like ``horizon``, but only for changes that this sidecar made.
         fleet_horizon: The highest ``own_horizon`` of any sidecar.
-        received: The latest timestamp among the changes that peers have sent.
-        missed: Peers' logs may have dropped changes up to this timestamp before they reached this sidecar.
+        received: The timestamp of the newest change received from a peer.
+        missed: This sidecar may have missed changes up to this timestamp, because peers overwrote them before sending them.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -94,7 +97,10 @@ class ChangeLog:
             setattr(self, name, max(getattr(self, name), stamp))
 
     def find(self, head: BlockKey) -> int:
-        """Return the timestamp of a value's latest put or delete, or 0."""
+        """Return the timestamp of the latest logged put or delete of a client's key-value entry, or 0 if there is none.
+
+        ``head`` is the key of the entry's first block.
+        """
         low, high = _KEY.unpack(head)
         position = self._buckets[low % self.capacity]
         while position and position >= self.end - self.capacity:
@@ -111,7 +117,8 @@ class ChangeLog:
         previous = self._buckets[bucket]
         if previous and previous >= self.end - self.capacity:
             entry = _ENTRY.unpack_from(self._memory, previous % self.capacity * _ENTRY.size)
-            # Unlink the same value's previous entry, so that frequent changes of one value do not lengthen the hash chain.
+            # The newest entry in this hash bucket may be an older change of the same key. If so, unlink it, so that a frequently
+            # changed key does not lengthen the bucket's chain.
             if entry[0] == low and entry[1] == high:
                 previous = entry[_PREVIOUS]
         offset = self.end % self.capacity * _ENTRY.size
@@ -127,7 +134,7 @@ class ChangeLog:
             self.own_end = self.end
 
     def merge(self, rows: Rows, origin: int) -> None:
-        """Add the puts or deletes in ``rows`` that are newer than the log's entries for the same values."""
+        """Add each put or delete in ``rows`` that is newer than the log's entry for the same key."""
         for first in range(0, len(rows), self.capacity):
             batch = _keep_latest(rows[first : first + self.capacity])
             news = batch[batch[:, STAMP] > self._find_all(batch)]
@@ -135,9 +142,10 @@ class ChangeLog:
                 self._append_all(news, origin)
 
     def read(self, start: int, end: int) -> tuple[Rows, Rows]:
-        """Return the puts or deletes at the positions [start, end) that the log still has, and where each came from.
+        """Return the log's put or delete records at positions [start, end), skipping those that it has already discarded.
 
-        An origin is FROM_PEER, FROM_EARLIER_RUN, or a higher number for one of this sidecar's pools.
+        The second result gives each record's origin: FROM_PEER for another sidecar, FROM_EARLIER_RUN for this sidecar before a
+        restart, or a higher number that identifies a local pool.
         """
         entries = self._entries[np.arange(max(start, self.start), end) % self.capacity]
         return entries[:, :ROW_WORDS], entries[:, _ORIGIN]

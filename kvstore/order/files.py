@@ -1,4 +1,7 @@
-"""Reads and writes the files in which a sidecar keeps its erases, puts and deletes. docs/design/formats.md describes them."""
+"""Reads and writes the files that let a sidecar recognize stale data after a restart.
+
+They record when single keys were written or deleted, and when data was erased in bulk. docs/design/formats.md describes them.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,9 @@ IS_DELETE = 1
 IS_OWN = 2
 """This flag of a record in the log of puts and deletes means that this sidecar made the change, and not a peer."""
 LEASE_KEY = BlockKey(bytes(KEY_BYTES))
-"""A log record with this key is neither a put nor a delete.
+"""The reserved key of a special record in the sidecar's log of clients' puts and deletes.
 
-It holds the time until which puts may be acknowledged before their log records are synced to disk.
+That record holds a deadline. Until then, the sidecar may acknowledge a put without first syncing the log to disk.
 """
 
 _FLAGS = IS_DELETE | IS_OWN
@@ -38,24 +41,27 @@ _SALT = 0x6B76_666F_7264_6572
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """What a sidecar saves in ``order.state``, so that erased, deleted and replaced data does not return after a restart.
+    """What a sidecar saves in the file ``order.state``, so that it serves no deleted or replaced data after a restart.
+
+    Sidecars log each put and delete of a client's key, and send these logs to each other. An erase invalidates data in bulk, such
+    as all of a tenant's.
 
     Attributes:
         stamp: When the file was written, in nanoseconds on the clock that all sidecars share.
         wall_time: The host's clock at that time, in nanoseconds.
-        marks: For the bounded log of puts and that of deletes, the timestamps of the newest entries that it has overwritten,
-            received from peers, and possibly missed.
-        floors: Each erase, with the timestamp before which this sidecar's own copies of its data count as erased.
-        peers: The name of each known sidecar, by control address.
-        boot_id: The host's boot ID. ``uptime``, the monotonic clock's seconds at the time of writing, is valid only in that boot.
-        disk_gaps: The puts and deletes that each set of disk files missed while it was closed or out of service.
-        lost_until: A crash may have lost the log records of this sidecar's puts up to this timestamp.
-        closed_lease: Puts may be acknowledged before their log records are on disk, but only in periods called leases. This is
-            the end of the latest lease whose records have all reached the disk.
-        is_swept: The sidecar was stopping, and had removed all erased blocks from its disks.
+        marks: Timestamps that tell how complete the put log and the delete log are. A full log drops its oldest entries.
+        floors: Each erase, with a cutoff time. It applies to the data that this sidecar stored before the cutoff.
+        peers: The name of each known sidecar, by its RPC address.
+        boot_id: The host's boot ID.
+        uptime: The monotonic clock's seconds when the file was written. It is valid only until the host reboots.
+        disk_gaps: The puts and deletes that each set of disk cache files missed while it was closed or out of service.
+        lost_until: A crash may have lost the log entries of this sidecar's puts up to this timestamp.
+        closed_lease: The end of the latest lease whose log entries are all on disk. A lease is a period in which the sidecar may
+            acknowledge puts before it has logged them on disk.
+        is_swept: Whether the sidecar was shutting down and had removed all erased blocks from its disks.
         log_id: The ID by which peers recognize this sidecar's logs across restarts.
-        followed: For each peer's log ID, the timestamps up to which its puts and its deletes have arrived or are known to be
-            lost.
+        followed: How far this sidecar has read each peer's put log and delete log, as timestamps by log ID. Earlier entries have
+            arrived or are known to be lost.
     """
 
     stamp: int

@@ -18,13 +18,13 @@ KEPT = Struct("<16sQ")
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What an erase covers. The default is everything.
+    """Selects the stored data that a bulk deletion (an erase) removes. By default, it selects everything.
 
     Attributes:
-        tenant: Only the tenant with this ID, as in disk records.
-        weights: Only the model whose fingerprint has this digest.
-        marker: Only the client values whose first block's key contains these bytes, which identify a tenant. If this is set, the
-            other fields must not be.
+        tenant: Selects one tenant, by the numeric ID that is saved with its blocks on disk.
+        weights: Selects one model, by the digest of its fingerprint.
+        marker: Selects the byte strings that one tenant has stored through the key-value API. It is the tenant's tag in the key
+            of each string's first block. It cannot be combined with the other fields.
     """
 
     tenant: int | None = None
@@ -32,16 +32,16 @@ class Scope:
     marker: bytes = b""
 
     def covers(self, weights: str, tenant: int) -> bool:
-        """Return whether an erase of this scope removes all of a tenant's blocks for the model whose digest is ``weights``."""
+        """Return whether this bulk deletion covers all of ``tenant``'s blocks for the model whose digest is ``weights``."""
         return not self.marker and self.weights in ("", weights) and self.tenant in (None, tenant)
 
 
 @dataclass(frozen=True)
 class Floor:
-    """The record of an erase: data in ``scope``, such as a tenant, that was stored before ``stamp`` must not be served.
+    """The record of an erase: data in ``scope``, such as a tenant, stored before the time ``stamp`` must not be served.
 
-    ``kept`` lists the client values that the caller exempted from this erase, as packed (key, timestamp) pairs. The timestamp is
-    that of the latest earlier erase that did cover the value, and still applies to it.
+    An erase can exempt individual keys that clients have put. ``kept`` lists them as packed (key, timestamp) pairs. An exemption
+    does not undo earlier erases, so each timestamp is that of the last erase that did cover the key.
     """
 
     scope: Scope
@@ -53,10 +53,10 @@ class Floor:
         return dict(KEPT.iter_unpack(self.kept))
 
     def get_stamp(self, head: BlockKey) -> int:
-        """Return the timestamp before which stored copies of a client's value count as erased. ``head`` is the value's key.
+        """Return the timestamp before which copies of the key-value entry with the key ``head`` count as erased.
 
-        This is normally the time of this erase. If the erase exempted the value, it is the time of the latest earlier erase that
-        covered it.
+        This is normally the time of the erase request that this object records. If that request asked to keep the entry, it is
+        the time of the latest earlier erase that did apply to the entry.
         """
         return self.kept_heads.get(head, self.stamp)
 
@@ -68,14 +68,14 @@ class Floor:
 
 
 class Floors:
-    """The latest erase record of each scope, such as a tenant or a model. Other threads may read it.
+    """Remembers the latest request to erase the data of each scope, such as a tenant or a model. Any thread may read it.
 
-    Each record has a *cutoff*: the copies that this sidecar made before that timestamp count as erased. The cutoff is the time of
-    the erase, or later if the sidecar learned of the erase late and may have copied erased blocks between its tiers in the
-    meantime.
+    Each scope has a *cutoff* time, and the blocks that this sidecar stored before it count as erased. This is normally the time
+    of the erase. It is later if the sidecar learned of the erase late, and may meanwhile have copied erased blocks between its
+    storage tiers.
 
     Attributes:
-        version: Increases whenever a record is added or changed.
+        version: Increases whenever an erase is added or updated.
     """
 
     def __init__(self) -> None:
@@ -98,10 +98,11 @@ class Floors:
         return self._cutoffs.get(scope, 0)
 
     def add(self, floor: Floor, cutoff: int = 0) -> bool:
-        """Add ``floor``, the record of an erase of a scope such as a tenant, and return whether it has any new information.
+        """Record the bulk deletion ``floor``, such as of a tenant's data. Return False if it adds nothing to what is known.
 
-        If it is the scope's newest erase, this sidecar's copies from before ``cutoff`` also count as erased. Pass a ``cutoff`` if
-        the sidecar learned of the erase late, and may have copied erased blocks between its tiers in the meantime.
+        A sidecar that learns of a deletion late may have copied deleted blocks between its storage tiers in the meantime. To
+        cover those copies, pass the timestamp ``cutoff``: what this sidecar stored before it also counts as deleted. ``cutoff``
+        applies only if this is the newest deletion of that data.
         """
         scope = floor.scope
         known = self._floors.get(scope)
@@ -119,10 +120,10 @@ class Floors:
         return True
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
-        """Return the records of the erases that apply to a block of ``tenant`` and of the model with the digest ``weights``.
+        """Return the erase requests that cover a block of ``tenant`` and of the model with the digest ``weights``.
 
-        If the block has no parent, pass its key as ``root``. Such a block may start a byte string that a client has stored (a
-        value), and bulk deletions of values are matched by that key.
+        Besides KV, clients can store plain byte strings and delete them in bulk. Such deletions are matched by the key of a
+        string's first block. To include them, pass the block's key as ``root`` if it has no parent block.
         """
         found: list[Floor] = []
         if self._by_owner:
@@ -133,7 +134,7 @@ class Floors:
         return found
 
     def find_stamp(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
-        """Return the timestamp of the latest erase that applies to a block of this model and tenant, or 0 if there is none.
+        """Return the timestamp of the latest bulk deletion that covers a block of this model and tenant, or 0 if none does.
 
         Copies of the block that any sidecar stored before that time must not be served.
         """
@@ -143,7 +144,10 @@ class Floors:
         return stamp
 
     def find_cutoff(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
-        """Return the timestamp before which this sidecar's own copy of a block counts as erased, or 0."""
+        """Return the timestamp before which this sidecar's copies of a block are invalid because of a bulk deletion (erase).
+
+        Return 0 if no erase applies to the block.
+        """
         cutoff = 0
         for floor in self.select(weights, tenant, root):
             is_kept = root in floor.kept_heads

@@ -20,11 +20,11 @@ _MAX_FOLLOWED_LOGS = 4096
 
 
 def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
-    """Return whether a stored value may have been replaced or deleted by a change that this sidecar has missed.
+    """Return whether a client's stored byte string (a value) may be stale, because this sidecar missed puts or deletes.
 
-    ``last_put`` and ``last_delete`` are the timestamps of the latest missed put and delete. Missed puts do not invalidate
-    immutable values, nor values that an earlier kvferry release stored: those may be immutable without being marked so, and an
-    upgrade must not discard them.
+    ``last_put`` and ``last_delete`` are the timestamps of the latest missed ones. A missed put cannot replace an immutable value.
+    Values from earlier kvferry releases count as immutable: they may be so without being marked, and an upgrade must not discard
+    them.
     """
     if version.stamp < last_delete:
         return True
@@ -33,14 +33,15 @@ def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
 
 @dataclass(slots=True)
 class DiskGaps:
-    """Records which puts and deletes were never applied to a pool's disk files, whose values may therefore be stale.
+    """Records that a pool's disk files have missed some of the clients' puts and deletes, and so may hold stale data.
 
-    This happens if the bounded logs of puts and deletes overwrite entries while the files are not in use.
+    Puts and deletes are kept in fixed-size logs. The files miss those entries that are overwritten while the files are not in
+    use.
 
     Attributes:
-        applied: The timestamp up to which the logged puts and deletes have been applied to the files.
-        own: The timestamps of the last missed put and the last missed delete that this sidecar made.
-        fleet: The timestamps of the last missed put and the last missed delete that any sidecar made.
+        applied: The timestamp up to which the logs have been applied to the files.
+        own: The timestamps [last missed put, last missed delete], among the operations made through this sidecar.
+        fleet: The same two timestamps, among the operations made through any sidecar.
     """
 
     applied: int = 0
@@ -61,11 +62,11 @@ class DiskGaps:
 
 
 class FollowedLogs:
-    """How far a sidecar has received the puts and deletes that each other sidecar has made.
+    """Tracks how far this sidecar has replicated each peer sidecar's logs of puts and deletes.
 
     Attributes:
-        stamps: For the ID of a peer's logs, the timestamps up to which its puts and its deletes have arrived or are known to be
-            lost.
+        stamps: Maps a peer's log ID to two timestamps, one for puts and one for deletes. Every entry up to that time has been
+            received or is known to be lost.
     """
 
     def __init__(self) -> None:
@@ -86,14 +87,14 @@ class FollowedLogs:
 class PutLease:
     """A period (lease) in which a sidecar may acknowledge clients' puts before their log records are synced to disk.
 
-    The period's end is saved in advance. After a crash, any lost put is known to be older than the period's end.
+    The lease's end is saved in advance, so that after a crash, any lost put is known to be older than that timestamp.
 
     Attributes:
-        end: The timestamp at which the latest such period (lease) ends.
+        end: The timestamp at which the latest lease ends.
         saved: The latest value of ``end`` that has been written to a disk.
         closed: The end of the latest lease whose puts are all on disk, so that a crash cannot lose them.
         last_put: The timestamp of the latest put that needed a lease.
-        is_stuck: No disk could save the lease, so puts do not wait for it.
+        is_stuck: Whether saving the lease has failed on all disks. Puts are then acknowledged without a saved lease.
     """
 
     end: int = 0
@@ -107,14 +108,14 @@ class PutLease:
         return self.end > self.closed
 
     def admit(self, stamp: int) -> bool:
-        """Record that a put has arrived, and return whether it may be acknowledged before its record is on disk."""
+        """Note a client's put at time ``stamp``, and return whether it may be acknowledged before it is logged to disk."""
         self.last_put = stamp
         return self.saved > max(stamp, self.closed) or self.is_stuck
 
     def update(self, now: int, *, are_puts_saved: bool) -> None:
-        """Renew or close the period (lease) in which puts are acknowledged before their log records are on disk.
+        """Extend or end the period in which the sidecar may acknowledge clients' puts before it has logged them on disk.
 
-        It is renewed while puts keep arriving, and closed once they have stopped and all their records are saved.
+        The period is extended while puts keep arriving. It ends once they have stopped and all are logged.
         """
         if now - self.last_put > _MAX_IDLE:
             if are_puts_saved:

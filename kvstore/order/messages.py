@@ -8,7 +8,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.types import NodeAddress
 
-# The maximum number of keys that a caller can exempt when it removes all of its values. The list must fit into one RPC message.
+# A client that removes all of its stored data can list up to this many keys to keep. The list must fit into one RPC message.
 MAX_KEPT = 1 << 16
 
 

@@ -11,8 +11,8 @@ SECOND = 10**9
 # A lower bound on real timestamps. It distinguishes them from the small counters that earlier kvferry releases wrote into the
 # same field of a disk record.
 MIN_STAMP = 1 << 50
-# This placeholder timestamp is given to a client's value that arrives from a peer without one, because an earlier kvferry release
-# stored it. It is older than every real timestamp.
+# Earlier kvferry releases did not timestamp the data that clients put. When such data arrives from a peer, it gets this
+# placeholder, which is older than every real timestamp.
 UNKNOWN_STAMP = 1
 MAX_STAMP = 7 << 60  # The highest valid timestamp, in the year 2225. It leaves the clock room to run within 63 bits.
 
@@ -34,7 +34,7 @@ class FleetClock:
         return self._last
 
     def observe(self, stamp: int) -> None:
-        """Jump ahead to ``stamp`` if it lies in the future."""
+        """Advance this clock to the timestamp ``stamp`` if it is behind, so that all its later timestamps are newer."""
         if stamp > self._last:
             self._last = stamp
             self._offset = max(self._offset, stamp - int(self._clock.now() * SECOND))

@@ -52,8 +52,7 @@ _EXTRA_EVICTION_FRACTION = 1 / 256
 _MAX_EXTRA_EVICTIONS = 1024
 
 # A new block is protected from eviction until this fraction of the pool has been evicted, which gives the disk or object tier
-# time to copy it. If a write-back disk tier delays each copy until N newer blocks are stored, the protection lasts for N +
-# fraction * (pool size - N) evictions.
+# time to copy it. The protection is extended for a write-back tier, because that starts its copies later.
 _COPY_WINDOW_FRACTION = 1 / 4
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
@@ -67,9 +66,9 @@ class BlockPool:
         """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
         self._size = blocks
         self._holds: dict[OwnerId, Hold] = {}
-        # Maps each owner to the blocks that it has reserved with claim(), as (block IDs, deadline, start time, bit mask of the
-        # IDs). To save time, the per-block state is updated only when something reads it, because most of these reservations end
-        # before that.
+        # The blocks that each request has reserved with claim(), as (block IDs, deadline, start time, bit mask of the IDs). To
+        # save time, the blocks themselves are marked as reserved only when their state is read. Most reservations end before
+        # that.
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
         # Bit i is set if claim() has reserved block i, but the per-block state, which is updated lazily, does not show that yet.
         self._claimed = 0
@@ -93,12 +92,12 @@ class BlockPool:
 
     @property
     def usable(self) -> int:
-        """Pool size in blocks, excluding cached blocks with a hard pin."""
+        """The pool's size in blocks, minus the hard-pinned blocks, which can never be evicted."""
         return self._size - self._table.count_kept()
 
     @property
     def available(self) -> int:
-        """Number of blocks that can be allocated now: the free blocks without a hard pin."""
+        """Number of blocks that can be allocated now: those that are empty, or are cached and may be evicted."""
         return self._table.count_available() - self._claimed.bit_count()
 
     @property
@@ -148,32 +147,38 @@ class BlockPool:
         return self.tree.num_children
 
     def owners(self) -> tuple[OwnerId, ...]:
-        """Return all owners that hold blocks, including quarantined ones."""
+        """Return the IDs of all users of the pool's blocks, such as requests and transfers.
+
+        This includes those that have ended, but whose blocks stay reserved because a peer may still access them.
+        """
         return (*self._holds, *self._claims)
 
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Return the owner's blocks in token order, or an empty tuple for an unknown owner."""
+        """Return the blocks that ``owner``, such as a request, holds, in token order. An unknown owner has none."""
         self._record_claims()
         hold = self._holds.get(owner)
         return tuple(hold.blocks) if hold else ()
 
     def namespace_of(self, owner: OwnerId) -> Namespace:
-        """Return the namespace of the owner's blocks, or NO_NAMESPACE for an unknown owner."""
+        """Return the cache namespace of the blocks that ``owner``, such as a request, holds, or NO_NAMESPACE if it is unknown."""
         hold = self._holds.get(owner)
         return self._table.slots[hold.blocks[0]].namespace if hold else NO_NAMESPACE
 
     def held_since(self, owner: OwnerId) -> float:
-        """Return the time at which the owner acquired its blocks. Raises KeyError for an unknown owner."""
+        """Return when ``owner``, such as a request or transfer, acquired its blocks. Raises KeyError if it is unknown."""
         self._record_claims()
         return self._holds[owner].since
 
     def is_quarantined(self, owner: OwnerId) -> bool:
-        """Return whether the owner has ended, but its blocks stay reserved because a peer may still access them."""
+        """Return whether the blocks reserved under the ID ``owner`` are kept only because a peer may still access them."""
         hold = self._holds.get(owner)
         return hold is not None and hold.state is HoldState.QUARANTINE
 
     def holdings(self, now: float) -> tuple[Holding, ...]:
-        """Return each owner's blocks, with how long it has held them and the time until its deadline. O(held blocks)."""
+        """List the blocks that each user of the pool, such as a request, has reserved, with the reservation's age and time left.
+
+        The cost is linear in the number of reserved blocks.
+        """
         self._record_claims()
         return tuple(
             Holding(
@@ -205,14 +210,14 @@ class BlockPool:
         counts: bool = True,
         replaces: OwnerId | None = None,
     ) -> Acquired:
-        """Give a new owner, such as a request, the longest stored prefix of ``keys``, followed by newly allocated blocks.
+        """Reserve blocks for a new owner, such as a request: the longest cached prefix of ``keys``, followed by new blocks.
 
         Args:
-            blocks: Total number of blocks, including the shared prefix.
-            deadline: When the hold expires. With None, it lasts as long as the attached worker.
+            blocks: Total number of blocks, including the cached prefix.
+            deadline: When the reservation expires. With None, it lasts while the engine's worker stays attached to the pool.
             counts: Whether the eviction policy counts this as a cache hit. Pass False for background work.
-            replaces: An owner that holds the first blocks of ``keys`` for reading with a deadline (a lease). Its lease ends, and
-                the blocks pass to ``owner``. It is ignored if it holds anything else.
+            replaces: An earlier owner whose blocks pass to ``owner``. It is ignored unless all that it holds is a lease (a
+                read-only reservation with a deadline) on the first blocks of ``keys``.
 
         Raises:
             OutOfBlocksError: Too few blocks are free.
@@ -234,10 +239,12 @@ class BlockPool:
         return Acquired(tuple(hold.blocks), len(prefix))
 
     def join(self, owner: OwnerId, first: OwnerId, now: float) -> None:
-        """Let a new owner share the blocks that the owner ``first`` holds, so that both can write parts of them.
+        """Let ``owner`` share the blocks that are allocated to ``first``, so that each can write its part of every block.
+
+        Both arguments are IDs under which callers allocate and release blocks.
 
         Raises:
-            ProtocolError: The owner already holds blocks, or ``first`` holds none.
+            ProtocolError: ``owner`` already has blocks, or ``first`` has none.
         """
         state = self._get_initial_state(owner, None)
         theirs = self._step(first, HoldEvent.USED)
@@ -248,13 +255,16 @@ class BlockPool:
         theirs.is_joint = True
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
-        """Hold specific blocks until ``deadline``. Used when the engine manages allocation and the pool caches nothing.
+        """Reserve the given ``blocks`` under the ID ``owner`` until ``deadline``.
+
+        This is for engines that allocate blocks themselves, in which case the pool caches nothing.
 
         Raises:
-            ProtocolError: A block is in use, repeated or out of range, or the owner already holds blocks.
+            ProtocolError: A block is in use, repeated or out of range, or blocks are already reserved under that ID.
         """
         if owner in self._claims or owner in self._holds:
-            # This call always raises ProtocolError here, because an owner that already holds blocks may not claim more.
+            # A request that already holds blocks may not claim more. This call serves only to raise the ProtocolError for that
+            # case.
             self._get_initial_state(owner, deadline)
         mask = to_mask(blocks, self._size)
         if not blocks or (mask and mask.bit_count() != len(blocks)):
@@ -277,14 +287,18 @@ class BlockPool:
         counts: bool = True,
         extends: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Hold the longest stored prefix of ``keys`` for reading until ``deadline``, and return its blocks.
+        """Protect the longest cached prefix of ``keys`` from eviction while a caller reads it, and return its blocks.
 
-        On a cache miss, the owner holds nothing. :meth:`renew` postpones the deadline. ``counts`` says whether the eviction
-        policy counts this as a cache hit. If ``extends`` is set, the owner may already have leased the first blocks of ``keys``,
-        and that lease grows.
+        On a cache miss, no lease is created.
+
+        Args:
+            owner: The ID under which the caller holds the blocks.
+            deadline: When the lease expires, unless :meth:`renew` postpones that.
+            counts: Whether the eviction policy counts this as a cache hit.
+            extends: Whether to grow a lease that ``owner`` may already have on the first blocks of ``keys``.
 
         Raises:
-            ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
+            ProtocolError: ``owner`` already holds blocks, other than a lease to extend, or ``keys`` has duplicates.
         """
         prefix = self._find_prefix(owner, keys, now)
         is_extension = extends and self._count_leased(owner, prefix) > 0
@@ -309,10 +323,10 @@ class BlockPool:
         return self._table.find(keys)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
-        """Protect new blocks from eviction until the disk or object tier has had time to copy them.
+        """Protect the newest blocks from eviction, so that there is time to copy them to disk or object storage.
 
-        A write-back tier starts to copy a block only once ``num_held_back`` newer ones have been stored, so the protection is
-        extended to cover that delay.
+        Set ``num_held_back`` if a block's copy starts only after that many newer blocks have been stored (write-back caching).
+        Blocks then stay protected for longer, to cover that delay.
         """
         self.policy.spare_latest(num_held_back + int((self._size - num_held_back) * _COPY_WINDOW_FRACTION))
 
@@ -333,12 +347,12 @@ class BlockPool:
         self._deadlines.set(owner, deadline)
 
     def retain(self, owner: OwnerId, seconds: float) -> None:
-        """Protect the owner's stored blocks, if it has any, from eviction for ``seconds`` after their release."""
+        """Protect the cached blocks of the request ``owner``, if any, from eviction for ``seconds`` after it releases them."""
         if owner in self._holds:
             self._holds[owner].retention_seconds = seconds
 
     def retention_of(self, owner: OwnerId) -> float:
-        """Return for how many seconds the owner's blocks will be protected from eviction after it releases them, or 0."""
+        """Return for how many seconds the blocks of the request ``owner`` stay protected from eviction once released, or 0."""
         return self._holds.get(owner, _NO_HOLD).retention_seconds
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
@@ -353,17 +367,16 @@ class BlockPool:
         return self._allocate(owner, hold, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
-        """Publish the owner's fully written blocks in the prefix cache, each under its key.
+        """Publish the fully written ``blocks`` of the request ``owner`` in the prefix cache, each under its key.
 
-        If another block already has a key, lookups keep finding that block. Sealing a block again under the same key is a no-op,
-        even if it is shared, because a worker that takes over the blocks of an incoming transfer does not know which of them came
-        from the prefix cache.
+        If a key is already cached in another block, lookups keep finding that block. Publishing a block again under the same key
+        is a no-op, because a worker that has received a prompt's KV does not know which of its blocks were already cached.
 
         Args:
-            after: Parent key of the owner's first block, if the hold does not start at the first token.
+            after: The key of the block that precedes the request's blocks, if they do not start at the prompt's first token.
 
         Raises:
-            ProtocolError: A block is not the owner's, already has a different key, or is listed twice.
+            ProtocolError: A block is not the request's, already has a different key, or is listed twice.
         """
         hold = self._step(owner, HoldEvent.USED)
         if len(blocks) != len(keys) or len(set(blocks)) != len(blocks) or len(set(keys)) != len(keys):
@@ -385,9 +398,10 @@ class BlockPool:
         self._table.store(blocks, keys, parents, places, self._now)
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Link a hybrid model's stored sliding-window or state blocks, ``keys``, to the prefix ending at ``boundary``.
+        """Record which sliding-window or recurrent-state blocks (``keys``) a hybrid model needs to reuse a cached prefix.
 
-        If that prefix is pinned, they are pinned too, unless that would exceed the limit on pins.
+        ``boundary`` is the key of the prefix's last block. If the prefix is pinned against eviction, these blocks are pinned too,
+        unless that would exceed the limit on pinned blocks.
         """
         self._table.tree.add_tail(boundary, keys)
         if boundary in self.pinned and (pin := self.stored()[boundary].pin):
@@ -399,11 +413,13 @@ class BlockPool:
         return tuple(filter(None, self._holds.get(owner, _NO_HOLD).keys))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Release the owner's blocks, if it has any. Raises InternalError if they are in quarantine.
+        """Release the blocks that the request ``owner`` holds, if any.
+
+        Raises InternalError if they are quarantined, which means that another process may still access them.
 
         Args:
-            wanted: A request is about to acquire these blocks, so do not evict them now if their tenant exceeds its quota. The
-                quota is enforced when that request allocates.
+            wanted: Whether another request is about to acquire these blocks. If so, they are not evicted now even if their tenant
+                exceeds its quota. The quota is enforced when that request allocates.
         """
         if claim := self._claims.pop(owner, None):
             self._claimed ^= claim[-1]
@@ -412,30 +428,37 @@ class BlockPool:
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Hand the owner's blocks over to the engine's worker, and return their IDs.
+        """Hand the blocks reserved for ``owner``, a request or transfer, to the engine's worker, and return their IDs.
 
-        Their deadline is removed, so they stay held until they are released or the worker disconnects.
+        The reservation no longer expires. It lasts until the blocks are released or the worker disconnects.
         """
         hold = self._step(owner, HoldEvent.ADOPTED)
         self._deadlines.drop(owner)
         return tuple(hold.blocks)
 
     def quarantine(self, owner: OwnerId) -> None:
-        """Keep the owner's blocks reserved until :meth:`release_quarantine`, because a peer may still access them."""
+        """Prevent reuse of the blocks reserved under the ID ``owner``, because a peer may still access them.
+
+        This lasts until :meth:`release_quarantine`.
+        """
         hold = self._step(owner, HoldEvent.QUARANTINED)
         self._deadlines.drop(owner)
         self._table.add_quarantined(hold.blocks, 1)
 
     def release_quarantine(self, owner: OwnerId) -> None:
-        """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
+        """Release blocks that were kept reserved (quarantined) because a peer could still access them. Call this once none can.
+
+        ``owner`` is the ID under which they were reserved. Raises InternalError if its blocks are not quarantined.
+        """
         hold = self._step(owner, HoldEvent.QUIESCED)
         self._table.add_quarantined(hold.blocks, -1)
         self._drop(owner, hold)
 
     def expire(self, now: float, touched: Collection[OwnerId] = ()) -> tuple[OwnerId, ...]:
-        """Release all holds whose deadlines have passed and return their owners, earliest deadline first.
+        """Release the blocks of each request (owner) whose deadline has passed. Return those owners, earliest deadline first.
 
-        Owners in ``touched`` are quarantined instead, because a peer may still access their blocks.
+        ``touched`` has the owners whose blocks a peer may still access. Their blocks are quarantined instead, which prevents
+        reuse.
         """
         removed = []
         self._record_claims()
@@ -450,7 +473,7 @@ class BlockPool:
         return tuple(removed)
 
     def next_deadline(self) -> float | None:
-        """Return the earliest time at which an owner's block reservation or a cached block expires, or None if nothing does."""
+        """Return the earliest time at which a reservation of blocks or a cached block expires, or None if nothing does."""
         self._record_claims()
         due = self._deadlines.first()
         return min((time for time in (due and due[1], self._table.next_expiry()) if time is not None), default=None)
@@ -482,14 +505,18 @@ class BlockPool:
         return found
 
     def evict(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> int:
-        """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count."""
+        """Evict the blocks ``keys`` and all blocks that extend their prefixes, and return how many were evicted.
+
+        Blocks that are in use, or pinned with ``Pin.HARD``, are kept.
+        """
         return self._table.evict(keys, why)
 
     def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
         """Remove ``keys`` and their descendants from the prefix cache without freeing the blocks, and return how many.
 
-        ``owners`` are transfers or requests that have ended, but whose blocks stay reserved because a peer may still access them.
-        Only blocks that these owners alone hold are removed. Hard-pinned blocks are skipped.
+        This is for blocks that cannot be freed yet, because another process may still access them. ``owners`` are the ended
+        requests or transfers for which they stay reserved. A block is skipped if anything else uses it, or if it has a hard pin,
+        which forbids eviction.
         """
         holds = {self._holds[owner]: self._holds[owner].index_blocks() for owner in owners}
         found = [
@@ -517,7 +544,10 @@ class BlockPool:
         return min(len(keys), self.usable - len(taken) + num_there)
 
     def count_idle(self, step: int, now: float, seconds: float) -> int:
-        """Sample every ``step``-th block, and count the unprotected ones that have been cached for ``seconds`` without a hit."""
+        """Sample every ``step``-th block, and count those that have been cached for ``seconds`` without a hit.
+
+        Blocks that a pin, a retention period or a tenant's quota protects do not count.
+        """
         return self._table.count_idle(step, now, seconds)
 
     def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
@@ -542,22 +572,25 @@ class BlockPool:
 
     @property
     def position(self) -> int:
-        """The current journal position. Pass it to :meth:`changes` to get only later events."""
+        """The current position in the pool's log of stored and removed blocks. Pass it to :meth:`changes` to get later ones."""
         return self._table.tree.journal.position
 
     def changes(self, position: int) -> Changes:
-        """Return the blocks stored and removed since the journal ``position``. O(changes).
+        """Return the blocks stored and removed since ``position`` in the pool's change log. O(changes).
 
-        If ``position`` is -1 or has left the journal, return a full snapshot with parents before children. O(stored blocks).
+        If ``position`` is -1 or the log no longer reaches back that far, return all stored blocks instead, each after the blocks
+        that precede it in its prefix. O(stored blocks).
         """
         return self.tree.journal.since(position) or take_snapshot(self._table)
 
     def read_changes(self, position: int, max_events: int) -> Changes:
-        """Return about ``max_events`` of the blocks stored and removed since the journal ``position``.
+        """Return up to about ``max_events`` block-stored and block-removed events from the pool's change log.
 
-        The reader has caught up when the returned position equals :attr:`position`. A reader that is new or too far behind gets a
-        snapshot of all blocks. A large snapshot spans several batches, and only the first sets ``is_snapshot``. Until it ends,
-        positions are negative, blocks come in any order, and an event may repeat or remove a key that was not listed.
+        ``position`` is the cursor that the previous call returned. The caller has caught up when that equals :attr:`position`.
+
+        A caller that is new or too far behind gets a snapshot of all blocks instead. That can take several calls, and only the
+        first result sets ``is_snapshot``. During a snapshot the cursor is negative, and the caller must tolerate unordered
+        blocks, duplicate events and removals of unknown keys.
         """
         return read_changes(self._table, position, max_events)
 
@@ -579,7 +612,10 @@ class BlockPool:
             raise AssertionError("exactly the TIMED holds must have deadlines")
 
     def _find_prefix(self, owner: OwnerId, keys: Sequence[BlockKey], now: float) -> Sequence[BlockId]:
-        """Return the prefix of ``keys`` that is stored at ``now``. Raises ProtocolError if they have duplicates."""
+        """Return the blocks of the longest cached prefix of ``keys``, after evicting blocks that have expired by ``now``.
+
+        Raises ProtocolError if ``keys`` has duplicates.
+        """
         chain = tuple(keys)
         if self._table.find_prefix(chain) is None:
             raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
@@ -587,9 +623,9 @@ class BlockPool:
         return self._table.find_prefix(chain) or []
 
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
-        """Return how many leading ``blocks`` the owner already holds for reading with a deadline (a lease).
+        """Return how many leading ``blocks`` the reader ``owner`` has already leased (protected from eviction for a time).
 
-        Returns 0 if the owner holds any other block, or has no deadline.
+        The result is 0 unless the reader has a lease whose blocks are exactly a prefix of ``blocks``.
         """
         hold = self._holds.get(owner, _NO_HOLD)
         leading = blocks if len(blocks) == hold.shared else blocks[: hold.shared]
@@ -612,19 +648,19 @@ class BlockPool:
             )
 
     def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
-        """Return the ``HoldState`` for an owner, such as a request, that is about to acquire blocks.
+        """Return the first state of the block reservation that ``owner``, such as a request, is about to make.
 
-        It is TIMED if they expire at ``deadline``, and BOUND if they can be held for as long as the engine's worker is attached.
-        Raises ProtocolError if the owner already holds blocks.
+        With a ``deadline``, it is TIMED: the reservation expires then. Otherwise it is BOUND: the reservation can last until the
+        engine's worker detaches. Raises ProtocolError if ``owner`` already has blocks.
         """
         self._record_claims()
         event = HoldEvent.ACQUIRED if deadline is None else HoldEvent.ACQUIRED_WITH_DEADLINE
         return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
 
     def _step(self, owner: OwnerId, event: HoldEvent) -> Hold:
-        """Advance the state machine of the owner's block reservation (``Hold``) by ``event``, and return the reservation.
+        """Apply the state transition ``event`` to the block reservation of ``owner``, such as a request. Return the reservation.
 
-        Raises ProtocolError or InternalError if the event is not allowed in the current state.
+        Raises ProtocolError or InternalError if the transition is not allowed in the current state.
         """
         self._record_claims()
         hold = self._holds.get(owner, _NO_HOLD)
@@ -652,9 +688,9 @@ class BlockPool:
         counts: bool = True,
         replaces: OwnerId | None = None,
     ) -> Hold:
-        """Make ``owner`` a reader of the stored blocks ``prefix``, and return the record of what it holds.
+        """Record that ``owner``, such as a request, uses the cached blocks ``prefix``, so that they are not evicted.
 
-        ``keys`` must start with the keys of those blocks.
+        Return that record. ``keys`` must start with the keys of those blocks.
         """
         hold = Hold(now, len(prefix), [], {}, [], state, namespace)
         num_leased = 0
@@ -686,7 +722,7 @@ class BlockPool:
         return 0 <= block < self._size and self._table.are_empty((block,)) and not self._claimed >> block & 1
 
     def _record_claims(self) -> None:
-        """Apply the pending reservations from :meth:`claim`, which skips updating the per-block state to save time."""
+        """Update the block table with the blocks that :meth:`claim` has reserved. To be fast, that method only queues them."""
         if not self._claims:
             return
         claims = self._claims

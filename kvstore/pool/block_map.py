@@ -116,13 +116,14 @@ def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], C
         return TierMap(tier, len(slots), start, end, 1)
     max_cells = min(wanted.max_cells or DEFAULT_CELLS, MAX_CELLS)
     per_cell = math.ceil((end - start) / max_cells)
-    # Only every stride-th block slot is examined. The stride never exceeds the number of slots per cell of the dashboard's map,
-    # so every full cell gets a sample.
+    # Each cell of the dashboard's map summarizes per_cell block slots, of which only a sample is examined. The sampling stride
+    # never exceeds per_cell, so every full cell gets a sample.
     stride = math.ceil((end - start) / min(_SAMPLES_PER_CELL * max_cells, MAX_CELLS))
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]
-    # The map's last cell can be narrower than the sampling stride, so add a sample for it if it got none.
+    # Each cell of the dashboard's map of the pool summarizes a range of blocks by sampling them. The last range can be so short
+    # that the sampling missed it. In that case, sample its first block.
     if positions[-1] < start_of_last:
         positions = np.append(positions, start_of_last)
         sample = [*sample, slots[start_of_last]]

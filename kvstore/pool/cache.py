@@ -1,6 +1,7 @@
-"""The prefix cache of a block pool: lookup by key, pinning, retention and eviction.
+"""The prefix cache of a block pool: lookup by key, eviction, and protection from eviction.
 
-A block with a key is *stored*. A stored block that no owner holds is *cached*, and can be evicted unless it has a hard pin.
+A block that has a key (its prefix hash) is *stored*. A stored block that no request or transfer is using is *cached*. It can be
+evicted unless an operator has forbidden that with a hard pin.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ __all__ = ["Cache"]
 
 MAX_PREFIXES = 256
 _MAX_USES = 3
-# Hard pins may cover this fraction of the pool. The remainder can still serve requests, at lower concurrency.
+# At most this fraction of the pool may be hard-pinned, which means that it is never evicted. The remainder can still serve
+# requests, at lower concurrency.
 _MAX_HARD_PIN_FRACTION = 0.5
 # Hot loops use this module-level alias of an enum member, because looking it up on its class would double an iteration's cost.
 _FREE = BlockState.FREE
 
 
 class Cache:
-    """Indexes the stored blocks of a pool of ``blocks`` blocks. The pool itself tracks their owners."""
+    """The prefix cache of a pool with ``blocks`` blocks. The pool itself tracks which requests are using each block."""
 
     def __init__(self, blocks: int, policy: Policy) -> None:
         self._size = blocks
@@ -44,7 +46,8 @@ class Cache:
         self._prefixes = Prefixes(self._stored, blocks)
         self.retained = Retained()
         """The unpinned cached blocks that a request has asked to keep until a time that has not come yet."""
-        # The pinned blocks that no owner holds, by their kind of pin.
+        # The pinned blocks that no request or transfer is using, grouped into soft pins (evicted last) and hard pins (never
+        # evicted).
         self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}
         self._hard_pins = 0
         self.pinned: set[BlockKey] = set()
@@ -107,7 +110,10 @@ class Cache:
             self.count_hits(blocks)
 
     def dequeue(self, blocks: Sequence[Block]) -> None:
-        """Remove cached blocks from the eviction policy, the retention queue or their pin queue."""
+        """Remove cached blocks from their eviction queues.
+
+        Ordinary blocks, pinned blocks and blocks with a retention period are queued separately.
+        """
         if not self.num_protected:
             self._policy.remove(blocks)
             return
@@ -131,22 +137,30 @@ class Cache:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
-        """Publish the block ``copy`` in the prefix cache, if no other block has its key by now.
+        """Publish the duplicate block ``copy`` in the prefix cache if the original has been evicted.
 
-        When two requests compute the same block, only the first is published. This lets the second replace it if it has been
-        evicted since. ``copy`` is at index ``place`` in ``hold``, its owner's list of blocks. Call this for a prefix's blocks in
-        token order.
+        Duplicates arise when two requests compute the same block, because only the first is published. Call this for a prefix's
+        blocks in token order.
+
+        Args:
+            hold: The blocks and keys of the request that computed ``copy``.
+            place: The index of ``copy`` among those blocks.
         """
         key = hold.keys[place]
         if key is not None:
             self.store(copy, key, hold.parent(place), place)
 
     def use_copied(self, copy: Block, hold: Hold, place: int, let_go: dict[Block, None]) -> None:
-        """Credit a cache hit to the original of ``copy``, a duplicate block that a request is releasing.
+        """When a request releases the duplicate block ``copy``, count a cache hit on the cached block with the same KV.
 
-        When two requests compute the same block, the prefix cache keeps only the first, the original. If the original is not in
-        use, this takes it out of the eviction queues and adds it to ``let_go``, for the caller to requeue as recently used. No
-        hit is counted if ``copy`` has since replaced the original in the cache.
+        Duplicates arise when two requests compute the same block, because the prefix cache keeps only the first. No hit is
+        counted if ``copy`` has since become the cached block.
+
+        Args:
+            hold: The record of the request's blocks.
+            place: The index of ``copy`` among those blocks.
+            let_go: The blocks that the caller will put back in the eviction queues as recently used. The cached block is moved
+                here from those queues, unless it is in use.
         """
         keys = hold.keys
         key = keys[place]
@@ -162,8 +176,8 @@ class Cache:
             block.uses = max(block.uses, self._stored[child].uses)
             block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
-                # A pin covers all earlier blocks of its prefix, so the parent of a pinned block must be pinned too. This parent
-                # lost its pin when it was evicted and recomputed. Restore it as a soft pin, the only kind that allows eviction.
+                # The next block of the prefix is pinned, so this one must be too. It lost its pin when it was evicted and then
+                # recomputed. That pin must have been soft (evict last), because hard-pinned blocks are never evicted.
                 block.pin = Pin.SOFT
 
     def add_released(self, blocks: Collection[Block], now: float) -> None:
@@ -204,7 +218,10 @@ class Cache:
         return ended
 
     def evict(self, count: int, spare: int = 0) -> list[Block]:
-        """Evict and return ``count`` cached blocks, plus up to ``spare`` more that are neither pinned nor retained."""
+        """Evict and return ``count`` cached blocks, plus up to ``spare`` optional ones.
+
+        Blocks that a soft pin or a retention period protects are evicted only if they are needed to reach ``count``.
+        """
         evicted = self._policy.evict(count + spare)
         evicted += self.retained.take_first(count - len(evicted))
         soft = self._pinned[Pin.SOFT]
@@ -264,7 +281,10 @@ class Cache:
         return self._clear_pins([block for block in reversed(found.values()) if block.pin is not None], now)
 
     def evict_from(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> list[Block]:
-        """Evict and return the cached blocks among ``keys`` and their descendants, except those with a hard pin."""
+        """Evict and return the unused blocks among ``keys`` and their descendants in the prefix tree.
+
+        Blocks with a hard pin, which forbids eviction, are kept.
+        """
         found = self.tree.find_descendants(keys).values()
         evicted = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
         self.dequeue(evicted)
@@ -310,7 +330,7 @@ class Cache:
         ends: dict[Block, None] = {}
         for leaf in self.tree.leaves:
             block: Block | None = leaf
-            # Blocks that are in use are not listed, so walk back along the prefix to its last block that is not in use.
+            # The result must leave out the blocks that requests are using, so shorten the prefix until it ends at an idle block.
             while block is not None and block not in ends:
                 ends[block] = None
                 block = self._stored.get(block.parent) if block.parent and block.state is not _FREE else None
@@ -395,7 +415,7 @@ class Cache:
         return blocks
 
     def _set_pin(self, blocks: Sequence[Block], pin: Pin | None, now: float) -> None:
-        """Change the pin of ``blocks``, which must list children before parents."""
+        """Set the eviction protection of ``blocks`` to ``pin``. A prefix's blocks must be listed from last to first."""
         cached = [block for block in blocks if block.state is BlockState.FREE]
         self.dequeue(cached)
         for block in blocks:

@@ -16,7 +16,7 @@ __all__ = ["find_with_ancestors", "find_with_descendants", "prompt", "stored_pre
 
 
 class _Link(Protocol):
-    """A block in memory or a record on disk that has a parent key."""
+    """A stored block, in memory or on disk. ``parent`` is the key of the preceding block in its prefix, if any."""
 
     @property
     def parent(self) -> BlockKey | None: ...

@@ -7,8 +7,8 @@ from itertools import starmap
 from kvferry.kvstore.pool.journal import Changes, Stored
 from kvferry.kvstore.pool.table import BlockTable
 
-# While a reader receives a snapshot in batches, its position is a negative number that packs the journal position and the next
-# block ID to list. The block ID takes this many low bits.
+# read_changes() lists a large pool's blocks over several calls. Between them, the caller's cursor is a negative integer that
+# packs two numbers: a position in the pool's change log, and the next block ID to list. The block ID takes this many low bits.
 _ID_BITS = 32
 # When read_changes() lists a pool's blocks, one call examines at most this many times max_events block IDs. That bounds its time
 # if a large pool is mostly empty.

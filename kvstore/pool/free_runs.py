@@ -100,7 +100,7 @@ class FreeRuns:
         return taken + sorted(rest)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if the run index disagrees with the byte map. O(size)."""
+        """Raise AssertionError if the index of contiguous free ranges disagrees with the per-block free flags. O(pool size)."""
         runs = {(end - first, first) for first, end in _find_runs(list(self))}
         indexed = {(length, first) for length, starts in self._run_starts.items() for first in starts}
         check_invariant(indexed == (runs if self._is_indexed else set()), "the run index must match the byte map")

@@ -16,9 +16,10 @@ __all__ = ["IDLE_SECONDS", "ROOM", "estimate_idle", "evict_idle"]
 
 IDLE_SECONDS = 60.0
 ROOM = 4
-"""A pool accepts a replica of a hot prefix only if it has this many cold or empty blocks per block of the prefix.
+"""A pool accepts a replica of a hot prefix only if its cold or empty blocks could hold the prefix this many times.
 
-Incoming transfers may reserve only half of a prefill pool, so the margin keeps the replica from crowding out requests' transfers.
+The margin leaves room for the KV transfers that requests need. They compete with the replica, because all incoming transfers
+together may reserve only half of a prefill instance's pool.
 """
 
 _SAMPLE_SIZE = 4096
@@ -26,9 +27,10 @@ _MAX_SCANNED_BLOCKS = 1 << 17
 
 
 def estimate_idle(pool: BlockPool, now: float) -> int:
-    """Return the number of unprotected blocks that have been cached for IDLE_SECONDS without a hit.
+    """Return the number of cold blocks, which have been cached for IDLE_SECONDS without a hit.
 
-    For a large pool, it is estimated from a sample.
+    Blocks that a pin, a retention period or a tenant's quota protects do not count. For a large pool, the number is estimated
+    from a sample.
     """
     is_exact = len(pool.stored()) < _SAMPLE_SIZE and len(pool.slots) <= _MAX_SCANNED_BLOCKS
     step = 1 if is_exact else len(pool.slots) // _SAMPLE_SIZE + 1

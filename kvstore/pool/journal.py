@@ -115,5 +115,5 @@ class Journal:
 
     @property
     def position(self) -> int:
-        """The position of the next event."""
+        """The sequence number that this log will give to the next block that is stored or evicted. It counts from 0."""
         return self._position

@@ -1,7 +1,9 @@
-"""Links a block's key to its other identifiers: its keys on the engine's other ranks, and the engine's own hash. Pure (no I/O).
+"""Maps a block's key to its keys on the engine's other ranks, and to the engine's own block hash. Pure (no I/O).
 
-Ranks hash the same tokens to different keys, and sidecars never see tokens. But all ranks look up a prompt under one request ID,
-so their key chains can be matched by position. An operator can then address a whole instance with the first rank's key.
+This lets an operator name a prefix on all ranks of an instance with just the first rank's key.
+
+Each rank hashes the same tokens to different keys, and sidecars never see the tokens. But all ranks look up a prompt under the
+same request ID, so the n-th key of each rank's lookup belongs to the same block.
 """
 
 from __future__ import annotations
@@ -16,9 +18,8 @@ from kvferry.kvstore.pool.key_map import create_key_map
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
-# The table that maps a block's key to its keys on the other ranks is pruned only above this many entries. An entry is added when
-# a block is looked up, which may be before it is computed, and pruning drops the oldest entries whose blocks are not stored. The
-# minimum size keeps a new entry from being dropped before its block is stored.
+# Each rank has its own key for the same block, and a table links those keys. Only above this size does the table drop its oldest
+# entries for blocks that are not stored. That gives a block, whose entry is added at lookup, time to be computed and stored.
 _MIN_LINKS = 1 << 16
 # How many of the engine's own block hashes are remembered. They only serve to locate blocks in the GPU cache, so recent ones
 # suffice. This many cover 8 million tokens, in 21 MB.
@@ -28,10 +29,10 @@ _ENGINE_HASH_BYTES = 8
 
 @dataclass(slots=True)
 class RankGroup:
-    """The state that one engine's ranks on this host share, to match up their different keys for the same blocks.
+    """Matches up the block keys of one engine's ranks on this host, because each rank hashes the same tokens differently.
 
-    ``members`` has each local rank's key table. ``pending`` has each request's block keys by rank, until all ranks have reported
-    them.
+    ``members`` has each rank's table of matched keys. ``pending`` collects a request's keys, by rank, until all ranks have
+    reported theirs.
     """
 
     tp_size: int = 1
@@ -40,13 +41,14 @@ class RankGroup:
 
 
 class KeyLinks:
-    """Maps a block's key on an engine's first rank to its keys on the other ranks, and to the engine's own hash of it.
+    """Maps a block's key on an engine's first rank to its keys on the other ranks, and to the engine's own block hash.
 
-    Every rank's pool has an instance, but only that of the first rank keeps the mappings.
+    Ranks hash the same tokens to different keys. This map lets an operator address a block on all ranks with one key. Every
+    rank's pool has a KeyLinks object, but only the first rank's keeps the mappings.
 
     Attributes:
-        is_stored: Returns whether the pool stores a key's block. Mappings of keys that it does not store are dropped over time.
-        salt: The extra key that the engine last hashed into its block keys, or "".
+        is_stored: Returns whether the pool stores a key's block. If it does not, the key's mappings are eventually dropped.
+        salt: The latest salt, such as a weight version, that the engine has hashed into its block keys, or "".
     """
 
     def __init__(self, is_stored: Callable[[BlockKey], bool] = lambda _: False) -> None:
@@ -64,9 +66,9 @@ class KeyLinks:
         group.tp_size = tp_size
 
     def record(self, request: str, keys: Sequence[BlockKey], engine_hashes: Sequence[bytes] = ()) -> None:
-        """Record this rank's block keys for ``request``, the ID that a request or copy has on every rank.
+        """Record this rank's block keys for a prompt, to match them with the other ranks' keys for the same tokens.
 
-        Once all ranks have done so, their keys are matched by position.
+        ``request`` is an ID that all ranks use for this prompt. Once all have recorded their keys, these are matched by position.
         """
         group = self._group
         if engine_hashes and not self._rank:
@@ -85,7 +87,10 @@ class KeyLinks:
             group.pending.popitem(last=False)
 
     def find_rank_keys(self, key: BlockKey) -> tuple[BlockKey, ...]:
-        """Return the block's keys on the second and later ranks, or none if they are unknown."""
+        """Given a block's ``key`` on an engine's first rank, return its keys on the other ranks, or () if they are unknown.
+
+        Each tensor-parallel rank hashes the same tokens to a different key.
+        """
         row = self._rank_keys.get(key) or b""
         return tuple(BlockKey(row[at : at + KEY_BYTES]) for at in range(0, len(row), KEY_BYTES))
 
@@ -94,10 +99,10 @@ class KeyLinks:
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
 
     def _link_ranks(self, keys: Sequence[BlockKey], rows: Sequence[bytes]) -> None:
-        """Record which keys the engine's other ranks use for the same blocks as the first rank's ``keys``.
+        """Map each of the first rank's block ``keys`` to the keys that the engine's other ranks use for the same block.
 
-        ``rows[i]`` has the other ranks' keys for ``keys[i]``. To bound the table, each new entry triggers a check of up to two
-        old ones, which are dropped if their blocks are not in the pool.
+        ``rows[i]`` has the other ranks' keys for ``keys[i]``. To bound the map's size, this also drops some old entries whose
+        blocks have left the pool.
         """
         if rows and not self._rank_keys:
             self._rank_keys = create_key_map(len(rows[0]))

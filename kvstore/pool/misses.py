@@ -25,7 +25,8 @@ _EVICTION_DETAILS = {
     Removal.ASKED: "an operator requested the eviction",
     Removal.QUOTA: "the namespace reached its quota",
 }
-# A miss cause is packed as an index into _REASONS, an index into _DETAILS and its time, followed by any free-form detail.
+# The cause of a cache miss is stored as bytes. _CAUSE packs an index into _REASONS, an index into _DETAILS and a timestamp. A
+# detail text that is not in _DETAILS is appended.
 _REASONS = tuple(MissReason)
 _DETAILS = ("", *_EVICTION_DETAILS.values())
 _CAUSE = struct.Struct("<BBd")
@@ -50,7 +51,7 @@ class Misses:
         self._causes.trim(self._max_keys)
 
     def follow(self, changes: Changes, now: float) -> None:
-        """Record the evictions in ``changes``, and clear the entries of blocks that were stored again."""
+        """Remember why each block in ``changes`` was evicted, to explain later misses. Forget blocks that were stored again."""
         self.apply({event.key: event.why if isinstance(event, Removed) else None for event in changes.events}, now)
 
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:

@@ -174,7 +174,7 @@ class ObjectTable(BlockTable):
         self.quotas.check_invariants(self.slots)
 
     def _assign(self, owner: OwnerId, taken: Sequence[BlockId], namespace: Namespace) -> None:
-        """Mark the empty blocks ``taken`` as allocated to ``owner`` for writing, and count them toward the namespace's quota."""
+        """Allocate the free blocks ``taken`` to the request ``owner`` for writing, and charge them to the namespace's quota."""
         owned = BlockState.OWNED
         self.quotas.take(namespace, len(taken))
         self._move_count(len(taken), BlockState.FREE, owned)
@@ -201,9 +201,9 @@ class ObjectTable(BlockTable):
         self._move_count(len(cached), BlockState.FREE, leased)
 
     def _remove_reader(self, blocks: Iterable[BlockId], now: float) -> list[Block]:
-        """Drop one reader's reference to each of the stored ``blocks``, and return the blocks that have no holder left.
+        """Drop one reader's reference to each of the cached ``blocks``, and return those that are now unreferenced.
 
-        The reader must not be quarantined.
+        Do not use this for quarantined references, which keep blocks from being reused while a peer may still access them.
         """
         entries = self.slots
         free = BlockState.FREE
@@ -240,10 +240,13 @@ class ObjectTable(BlockTable):
         self.quotas.give_back(hold.namespace, len(hold.blocks))
 
     def _return_to_cache(self, hold: Hold, now: float) -> None:
-        """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        # Fast path: the leading blocks that were prefix cache hits are already in the cache, and only need their reference counts
-        # lowered. That does not hold if the blocks are shared for writing (is_joint), or if some have been deleted from the cache
-        # since (is_unlinked).
+        """Release the blocks that one caller has acquired (``hold``), so that the cache can evict those no longer in use.
+
+        They are released in reverse order, because the eviction policy expects a prefix's last block first.
+        """
+        # Leading blocks that were prefix cache hits are still cached, so releasing them only lowers their reference counts. Skip
+        # this shortcut if the block list has several writers (is_joint), or if some of its blocks were deleted from the cache
+        # while in use (is_unlinked).
         num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared
         entries = [self.slots[block] for block in hold.blocks[num_stored:]]
         keys = hold.keys
@@ -291,10 +294,10 @@ class ObjectTable(BlockTable):
         self._requeue(released, now)
 
     def _requeue(self, blocks: Collection[Block], now: float) -> int:
-        """Queue released or unpinned ``blocks`` to be evicted if their tenant exceeds its quota, and return their number.
+        """Make released or unpinned ``blocks`` evictable for when their tenant exceeds its quota. Return ``len(blocks)``.
 
-        ``blocks`` must list children before parents. Blocks that requests asked to keep for a time are queued too, if that time
-        has passed or such blocks take too much of the pool.
+        ``blocks`` must list a prefix's later blocks before its earlier ones. Blocks that requests asked to keep until a deadline
+        also become evictable here, if the deadline has passed or they fill too much of the pool.
         """
         self.quotas.add_released(blocks)
         if self._cache.retained:

@@ -24,11 +24,11 @@ __all__ = ["SIZE_FACTORS", "HitPredictor"]
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _ACTUAL = SIZE_FACTORS.index(1.0)
 _ABSENT = len(SIZE_FACTORS)
-# Hit ratios are predicted by simulating scaled-down pools on a sample of keys. The one that represents the pool's actual size
-# holds at most this many keys.
+# To predict the hit ratio at other pool sizes, one miniature cache per size is simulated on a sample of the block keys. The
+# miniature cache for the current pool size holds at most this many keys.
 _MAX_SAMPLED = 256
-# Hit ratios are predicted by simulating small pools on a sample of the keys. The simulation evicts in batches: once the new keys
-# exceed this fraction of the simulated pool that represents the actual size.
+# The scaled-down pools that are simulated to predict hit ratios evict in batches. This is the number of new keys that triggers a
+# batch, as a fraction of the real pool's scaled-down size.
 _BATCH_FRACTION = 1 / 32
 # This tiny factor breaks ties between equal eviction scores in the simulated pools. Older keys score slightly lower, so that they
 # are evicted first.
@@ -55,8 +55,9 @@ class HitPredictor:
         self._keys: dict[int, BlockKey] = {}
         self._num_used_rows = 0
         self._free_rows: list[int] = []
-        # For each sampled key, the index of the smallest simulated pool that has it. All larger ones have it too.
-        # The array has one extra element, which is always _ABSENT and is read for keys that no simulated pool has.
+        # Hit ratios are predicted by simulating pools of several sizes on a sample of the keys. For each sampled key, this has
+        # the index of the smallest simulated pool that caches it. All larger ones cache it too. Unknown keys map to one extra
+        # element, which is always _ABSENT.
         self._levels = np.full(num_rows + 1, _ABSENT, np.int8)
         self._classes = np.zeros(num_rows, np.intp)
         self._times = np.zeros(num_rows)
@@ -69,16 +70,20 @@ class HitPredictor:
         self._num_found_by_level = np.zeros(_ABSENT + 1)
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
-        """Add newly evictable blocks to the simulated pools. ``num_protected`` other blocks are pinned or retained."""
+        """Add newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
+
+        ``num_protected`` is the number of other blocks in the real pool that a pin or a retention period protects from eviction.
+        """
         if sampled := self._select_blocks(blocks):
             classes, times = self._policy.describe(sampled)
             self.add_sampled(list(zip(map(_get_key, sampled), classes, times, strict=True)), num_protected)
 
     def add_sampled(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
-        """Add newly evictable blocks to the simulated pools from which hit ratios at other pool sizes are predicted.
+        """Add a sample of the newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
 
-        ``sampled`` has each block's key, its class in the eviction policy, and the time of its last use. ``num_protected`` blocks
-        of the real pool are protected from eviction.
+        Args:
+            sampled: Each block's key, the category that the eviction policy has assigned to it, and the time of its last use.
+            num_protected: The number of blocks in the real pool that cannot be evicted.
         """
         keys, classes, times = zip(*sampled[-self._size :], strict=True)
         rows = np.array(list(map(self._find_row, keys)))
@@ -99,16 +104,18 @@ class HitPredictor:
         self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
-        """Replay a prefix lookup in the simulated pools of other sizes. The real pool had its first ``num_found`` keys.
+        """Replay a prefix lookup in simulated pools, to predict the hit ratio at other pool sizes.
 
-        ``found`` may give the blocks of those keys, which saves hashing the keys that are known not to be sampled.
+        The real pool found the first ``num_found`` of ``keys``. Only a sample of the keys, chosen by hash, is simulated. Passing
+        the blocks that were ``found`` is optional, and saves some of that hashing.
         """
         self.count_sampled(self.select_sampled(keys, found), len(keys), num_found, now)
 
     def select_sampled(self, keys: Sequence[BlockKey], found: Sequence[Block]) -> list[BlockKey]:
-        """Return those of a prompt's block ``keys`` that are sampled to simulate pools of other sizes.
+        """Return those of a prompt's block ``keys`` that are in the sample used to predict hit ratios at other pool sizes.
 
-        ``found`` has the stored blocks of the leading keys, which saves hashing the keys that are known not to be sampled.
+        A key's hash decides whether it is in the sample. ``found`` has the blocks of the prompt's cached prefix, so that keys
+        already known to be outside the sample are not hashed again.
         """
         sampled = list(map(_get_key, self._select_blocks(found)))
         return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
@@ -140,7 +147,10 @@ class HitPredictor:
         return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
 
     def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
-        """Return the blocks whose keys are in the simulation's sample. The others are marked, so they are not hashed again."""
+        """Return the blocks that belong to the sample, chosen by key hash, from which hit ratios are predicted.
+
+        The other blocks are flagged, so that later calls skip them without hashing their keys.
+        """
         candidates = [block for block in blocks if block.may_be_sampled]
         max_hash = self.max_hash
         for block in candidates:

@@ -37,9 +37,10 @@ class _Segment(NamedTuple):
 
 
 class Prefixes:
-    """Finds stored prefixes among the blocks ``stored``, and caches runs of keys (segments) to match them in bulk.
+    """Finds the longest prefix of a prompt's block keys that a pool has stored.
 
-    The pool has ``num_blocks`` blocks, and each belongs to at most one segment.
+    For speed, it remembers sequences of consecutive keys, called *segments*, and compares them in bulk instead of looking up each
+    key. Each of the pool's ``num_blocks`` blocks belongs to at most one segment.
     """
 
     def __init__(self, stored: Mapping[BlockKey, Block], num_blocks: int) -> None:
@@ -50,8 +51,8 @@ class Prefixes:
     def find(self, keys: Iterable[BlockKey], position: int) -> Prefix:
         """Return the longest stored prefix of ``keys``.
 
-        ``position`` is the pool's journal position, which moves with every change and so shows whether the previous result is
-        still valid.
+        ``position`` is the current position in the pool's log of stored and removed blocks. The latest result is cached, and is
+        reused only while that position is unchanged.
         """
         chain = tuple(keys)
         # Cache the latest result, because one request looks up the same keys several times.
@@ -68,7 +69,7 @@ class Prefixes:
                     segment_of[member] = None
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if a remembered run of keys (segment) lists other blocks than those now stored under its keys."""
+        """Raise AssertionError if a cached result of a prefix lookup differs from the blocks now stored under its keys."""
         for segment in {id(each): each for each in filter(None, self._segment_of)}.values():
             check_invariant(
                 stored_prefix(self._stored, segment.keys) == segment.blocks, "a segment must list the blocks of its keys"
@@ -77,13 +78,14 @@ class Prefixes:
     def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
         blocks: list[Block] = []
         ids: list[BlockId] = []
-        # Earlier lookups are cached in segments of consecutive block keys. This set has the first block ID of each segment that
-        # matched, to detect keys that occur twice in the prompt.
+        # Lookup results are cached in fixed-size chunks of blocks (segments). Remember the first block ID of each chunk that this
+        # lookup has matched, because the result must say whether any key occurs twice.
         matched: set[int] = set()
         unmatched: list[BlockKey] = []
         gaps: list[int] = []
-        # Compare the keys with cached results of earlier lookups, one fixed-size segment at a time. Continue after a mismatch:
-        # the segment in which a shared system prompt ends differs between conversations, but later ones may match again.
+        # To avoid looking up every block key, reuse the results of earlier lookups, which are cached in fixed-size groups of
+        # consecutive keys (segments). Continue after a segment misses: the one in which a shared system prompt ends differs
+        # between conversations, but later ones may hit again.
         for first in range(0, len(keys), _SEGMENT_BLOCKS):
             part = keys[first : first + _SEGMENT_BLOCKS]
             segment = self._find_segment(part)
@@ -112,16 +114,18 @@ class Prefixes:
         return segment if segment is not None and segment.keys == keys else None
 
     def _overlaps(self, keys: Iterable[BlockKey], firsts: set[int]) -> bool:
-        """Return whether any of ``keys`` repeats a key in the parts of the prompt that matched memoized lookup results.
+        """Detect duplicate keys in a prompt: return whether any of ``keys`` also occurs in a part that is already matched.
 
-        Those results are kept in segments of consecutive blocks. ``firsts`` has the first block ID of each segment that matched.
+        Lookups match a prompt in memoized segments of consecutive blocks. ``firsts`` has the first block ID of each matched
+        segment.
         """
         segments = [self._segment_of[block.id] for block in filter(None, map(self._stored.get, keys))]
         return any(segment.ids[0] in firsts for segment in filter(None, segments))
 
     def _add_segment(self, blocks: list[Block], ids: list[BlockId]) -> None:
         self.forget(blocks)
-        # Reuse the blocks' key objects. Keeping the request's equal copies would take more memory.
+        # Take the keys from the cached blocks. The lookup request has equal keys, but keeping those would hold each key in memory
+        # twice.
         keys = [block.key for block in blocks if block.key is not None]
         segment = _Segment(tuple(keys), blocks, ids)
         for member in ids:

@@ -1,8 +1,8 @@
-"""Lists, pins and evicts cached prefixes for ``kvferry blocks``.
+"""Lists, pins and evicts cached prefixes for the ``kvferry blocks`` command.
 
-An operator identifies a prefix by ``digits``, the leading hex digits of its last block key. Given a complete key, the functions
-that take a pool are O(prefix length). An abbreviated key takes a scan of all stored blocks. So do :func:`copied` and the
-functions that take a mapping of blocks instead of a pool.
+An operator identifies a prefix by its last block key in hex (``digits``), which may be abbreviated like a Git commit hash.
+Looking up a complete key in a ``BlockPool`` is O(prefix length). Resolving an abbreviated key, or working on a copy of the pool's
+block metadata, scans all stored blocks.
 """
 
 from __future__ import annotations
@@ -54,17 +54,18 @@ def ages(pool: BlockPool, keys: Sequence[BlockKey], now: float) -> tuple[float |
 
 
 def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
-    """Pin the prefix whose last key starts with ``digits``, or unpin it if ``pin`` is None.
+    """Protect a cached prefix from eviction (pin it), or unpin it if ``pin`` is None.
 
-    Blocks that other pinned prefixes share stay pinned.
+    ``digits`` are the leading hex digits of the key of the prefix's last block. Unpinning leaves blocks pinned if another pinned
+    prefix shares them.
 
     Returns:
-        The number of blocks pinned or unpinned. If an unpinned prefix is part of a longer pinned one, its length is returned,
-        although its blocks stay pinned.
+        The number of blocks pinned or unpinned. Unpinning a prefix of a longer pinned prefix changes no block, but still returns
+            its length.
 
     Raises:
-        InvalidRequestError: Several keys match.
-        OutOfBlocksError: The limit on hard pins would be exceeded.
+        InvalidRequestError: Several keys start with ``digits``.
+        OutOfBlocksError: Too many blocks would have hard pins, which forbid eviction instead of delaying it.
     """
     key = named(pool.stored(), digits)
     if key is None:
@@ -77,9 +78,10 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
 
 
 def evict_prompt(pool: BlockPool, digits: str) -> int:
-    """Evict the unshared blocks of the prefix whose last key starts with ``digits``, and return their number.
+    """Evict a cached prompt's blocks, except those that it shares with other prompts, and return the number evicted.
 
-    Raises InvalidRequestError if several keys match, and ConfigError if the prefix has a hard pin.
+    ``digits`` selects the prompt by the leading hex digits of its last block's key. Raises InvalidRequestError if several keys
+    match, and ConfigError if the prompt has a hard pin, which forbids eviction.
     """
     first = evictable(pool.stored(), digits, lambda key: len(list_extensions(pool, key)))
     return 0 if first is None else pool.evict((first,))
@@ -96,14 +98,15 @@ def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
 def evictable(
     stored: Mapping[BlockKey, Entry], digits: str, count_branches: Callable[[BlockKey], int] | None = None
 ) -> BlockKey | None:
-    """Return the key from which a cached prefix can be evicted without removing blocks that other prefixes share.
+    """Return the first key of the part of a cached prefix that no other prefix shares, so that it can be evicted.
 
-    The prefix is the one whose last key starts with the hex ``digits``. Returns None if there is none. ``count_branches`` returns
-    the number of blocks that directly extend a key, which saves a scan.
+    Args:
+        digits: The leading hex digits of the prefix's last block key. If no key matches, the result is None.
+        count_branches: Returns a block's number of children in the prefix tree, which saves a scan of all blocks.
 
     Raises:
         InvalidRequestError: Several keys match.
-        ConfigError: The prefix, or one that extends it, has a hard pin.
+        ConfigError: The prefix, or one that extends it, was pinned with ``kvferry blocks pin --hard``.
     """
     if (key := named(stored, digits)) is None:
         return None
@@ -114,9 +117,9 @@ def evictable(
 
 
 def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:
-    """Return all keys of the prefix whose last key starts with ``digits``, or none unless it is fully stored.
+    """Return the block keys of a cached prefix, or an empty tuple if any of its blocks is missing.
 
-    Raises InvalidRequestError if several keys match.
+    ``digits`` are the leading hex digits of the prefix's last block key. Raises InvalidRequestError if they match several keys.
     """
     key = named(pool.stored(), digits)
     return () if key is None else keys_up_to(pool, key)
@@ -136,9 +139,10 @@ def copied(pool: BlockPool) -> dict[BlockKey, Block]:
 
 
 def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: float) -> StoredPrompts:
-    """List up to ``most`` prefixes that contain a key starting with ``digits``, most recently used first.
+    """List the cached prefixes that contain a block whose key starts with the hexadecimal ``digits``.
 
-    Prefixes that end on disk come last, most recently written first.
+    ``most`` limits their number. Prefixes in memory come first, most recently used first. Those whose last block is only on disk
+    follow, most recently written first.
     """
     depths: dict[BlockKey, int] = {}
     wanted: set[BlockKey] = set()
@@ -184,10 +188,13 @@ def named(stored: Collection[BlockKey], digits: str) -> BlockKey | None:
 
 
 def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool], ends: Container[BlockKey] = ()) -> BlockKey:
-    """Return the key of the first block that the prefix ending at ``key`` does not share with another prefix.
+    """Find where a stored prefix branches off from all others, and return the key of its first unshared block.
 
-    A block is shared if it has several children for which ``counts`` returns true, or if another prefix ends at it. ``ends`` has
-    the last keys of those other prefixes.
+    Args:
+        stored: The stored blocks, by key.
+        key: The key of the prefix's last block.
+        counts: Returns whether to consider a block when looking for branches.
+        ends: The last keys of other prefixes. These blocks are shared even if nothing branches off there.
     """
     num_children = Counter(block.parent for block in stored.values() if counts(block))
     return _find_stem(stored, key, lambda parent: 2 if parent in ends else num_children[parent])

@@ -42,7 +42,7 @@ class Quotas:
         self._blocks[get_tenant(namespace)] += blocks
 
     def give_back(self, namespace: Namespace, blocks: int) -> None:
-        """Subtract the number ``blocks`` from the block count that is charged to the quota of the namespace's tenant."""
+        """Reduce the quota usage of the tenant that owns ``namespace`` by the given number of blocks."""
         tenant = get_tenant(namespace)
         self._blocks[tenant] -= blocks
         if not self._blocks[tenant]:

@@ -114,9 +114,10 @@ class Retained:
 
 
 class RetainedPrefixes:
-    """The prefixes that requests have asked the disk tier to keep until a deadline, by their last keys.
+    """Tracks the prompt prefixes that requests have asked the disk tier to keep until a deadline.
 
-    A block that several prefixes share counts toward the size limit once for each.
+    Each prefix is identified by its last block's key. :meth:`trim` limits their total size, and counts a shared block once for
+    each prefix that contains it.
     """
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ class BlockTable(ABC):
 
     @abstractmethod
     def count_kept(self) -> int:
-        """Return the number of cached blocks with a hard pin."""
+        """Return the number of cached blocks that are pinned so that they are never evicted (``Pin.HARD``)."""
 
     @abstractmethod
     def count_protected(self) -> int:
@@ -85,7 +85,7 @@ class BlockTable(ABC):
     @abstractmethod
     def list_prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]: ...
 
-    # The following methods change which owners hold blocks.
+    # The following methods acquire and release blocks for their users, such as requests.
 
     @abstractmethod
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
@@ -121,20 +121,25 @@ class BlockTable(ABC):
         places: Sequence[int],
         now: float,
     ) -> None:
-        """Add held blocks to the prefix tree under ``keys``, except where another block already has the key.
+        """Add allocated blocks to the prefix tree under ``keys``, skipping any key that is already cached.
 
-        For each block, ``parents`` has the key of the preceding block, and ``places`` has its index among its owner's blocks.
+        For each block, ``parents`` has the key of the preceding block, and ``places`` has the block's index in the allocation
+        that it belongs to.
         """
 
     @abstractmethod
     def add_quarantined(self, blocks: Sequence[BlockId], change: int) -> None:
-        """Add ``change`` to each block's count of quarantined holders: owners that ended while a peer may still access it."""
+        """Add ``change`` to each block's quarantine count.
+
+        That is the number of requests that have ended, but keep the block from being reused because a peer may still access it.
+        """
 
     @abstractmethod
     def release(self, hold: Hold, now: float) -> None:
-        """Drop an owner's references to the blocks in ``hold``, which must not be quarantined.
+        """Drop ``hold``, the references that one request or transfer has on its blocks.
 
-        A block without another holder stays cached if it has a key, and otherwise becomes empty.
+        The hold must not be quarantined, that is, kept because a peer may still access the blocks. A block that loses its last
+        reference stays cached if it has a key, and otherwise becomes empty.
         """
 
     # The following methods manage cached blocks: expiry, quotas, pins and eviction.

@@ -17,20 +17,21 @@ SCAN_BLOCKS = 2048
 
 
 class Tree:
-    """Indexes stored blocks by key and by parent, and logs the changes. A parent need not be stored.
+    """The prefix tree of stored blocks, with a log of its changes. A block's parent (its predecessor) need not be stored.
 
-    A *tail* is the few blocks with the sliding windows and recurrent states that a hybrid model needs to continue after one block
-    of a prefix, its *boundary*. The tail is attached to that prefix in the tree, but adds no tokens to it. Tails of nearby
-    boundaries may share blocks. Their keys are marked (:mod:`kvferry.common.protocol.tail_keys`).
+    To continue from a prefix, a hybrid model also needs the sliding-window KV and recurrent states at the prefix's end. These are
+    stored in a few extra blocks, called a *tail*. A tail is attached below the prefix's last block, its *boundary*, but adds no
+    tokens. Tails of nearby boundaries may share blocks. A block's key shows whether it is in a tail
+    (:mod:`kvferry.common.protocol.tail_keys`).
 
     Callers may modify ``anchors``, and must treat the other attributes as read-only.
 
     Attributes:
         leaves: The blocks without children.
         forks: The children of each key that has several.
-        tails: The keys of each boundary's tail.
-        anchors: Maps the first key of each tail that is being loaded from another tier to its boundary. That block arrives
-            without a parent key, and gets the boundary as its parent.
+        tails: Maps a boundary's key to the keys of its tail.
+        anchors: Maps a tail's first key to its boundary's key while the tail is loaded from another storage tier. The tail
+            arrives without a parent key, so this says where to attach it.
         num_children: A live view of the number of children of each key that has any.
     """
 
@@ -53,9 +54,9 @@ class Tree:
         return self.forks.get(key) or ((child,) if (child := self._child.get(key)) else ())
 
     def add(self, entries: Iterable[tuple[Block, BlockKey, BlockKey | None, int]]) -> None:
-        """Add blocks to the prefix tree, each given as (block, key, preceding block's key, index in its owner's block list).
+        """Add blocks to the prefix tree. Each entry is (block, key, parent's key, position in its request's block table).
 
-        An entry is skipped if a different block is already stored under its key, or if its block is already linked to a parent.
+        An entry is skipped if a different block is already stored under its key, or if its block already has a parent.
         """
         stored = self.stored
         leaves = self.leaves
@@ -119,9 +120,9 @@ class Tree:
         return keys
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
-        """Link a hybrid model's stored sliding-window or state blocks, ``keys``, to the prefix ending at ``boundary``.
+        """Record that the blocks ``keys`` hold the sliding window or recurrent state that is needed to reuse a prefix.
 
-        The link lasts until the final block of ``keys`` is evicted.
+        ``boundary`` is the key of the prefix's last block. The record lasts until the last of ``keys`` is evicted.
         """
         found = {key: self.stored[key] for key in (*self.tails.get(boundary, ()), *keys) if key in self.stored}
         if not found:
@@ -133,7 +134,7 @@ class Tree:
         self._boundaries[last] = boundary
 
     def forget_tails(self, removed: Iterable[BlockKey]) -> None:
-        """Unlink from their prefixes the hybrid models' sliding windows and recurrent states whose last key is in ``removed``."""
+        """Drop a prefix's reference to its sliding-window or recurrent-state blocks if the last of them is in ``removed``."""
         for key in filter(self._boundaries.__contains__, removed):
             self.tails.pop(self._boundaries.pop(key), None)
 

@@ -65,15 +65,14 @@ class Run(Generic[T]):
         arrived: Arrival time on the cluster's clock.
         idle_seconds: Longest wait for the first output and between outputs, not counting time in which the router itself was
             stalled.
-        only: A prefill/decode pair to use instead of asking the scheduler. Its failures do not count against its instances.
+        only: A prefill/decode pair to use instead of asking the scheduler. Failures are then not blamed on its instances.
 
     Attributes:
-        recall: A callback that stops the C++ relay from forwarding this stream, and counts the output that the relay has sent. It
-            is called before every decision about the request, because Python does not see relayed output.
-        client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
+        recall: Takes the response stream back from the C++ relay, which forwards output to the client without Python. It is
+            called before every decision about the request, to bring the output counts up to date.
+        client_read_at: Returns when the client last read output, so that a slow reader does not trigger the idle timeout.
         current_move: The migration to another decode instance that is in progress, if any.
-        destination: Set only for a test request that is migrated or interrupted on purpose. The request then continues on this
-            prefill/decode pair.
+        destination: The prefill/decode pair on which a test request continues after a deliberate migration or interruption.
     """
 
     _attempt: Attempt  # The current attempt. It exists once its instances (`pair`) have been chosen.
@@ -156,7 +155,7 @@ class Run(Generic[T]):
 
     @property
     def may_move(self) -> bool:
-        """Whether the request can move elsewhere: it is decoding, not moving yet, and not fixed to given instances."""
+        """Whether the request can migrate to another instance: it is decoding, not yet migrating, and not pinned in place."""
         is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)
         return self._machine.state is State.DECODING and is_free and not self.current_move
 
@@ -166,7 +165,7 @@ class Run(Generic[T]):
 
     @property
     def may_bypass(self) -> bool:
-        """Whether output may skip the queue and go straight to the client: the stream has started, and nothing is queued."""
+        """Whether new tokens may be written straight to the client: streaming has begun, and no earlier output is queued."""
         return self._may_bypass and not self._outputs.readable.is_set()
 
     @property
@@ -222,16 +221,18 @@ class Run(Generic[T]):
                 self._handle(steps.CallerLeft())
 
     async def emit(self, event: steps.RequestEvent, output: T | None = None) -> None:
-        """Report an event from one of the attempt's tasks. Blocks while the client is behind.
+        """Pass an event, such as a new token, from a prefill or decode task to the request's state machine.
 
-        Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
+        The call waits while a streaming client has too much unread output. It raises CancelledError if the state machine has
+        cancelled the calling task, possibly in response to this event.
         """
         if self.current_move:
             await self._wait_while_held()
         if self._steps.is_in_step():
             self._report(event, output)
         if not self._steps.is_in_step():
-            # The event has cancelled the calling task. Yield to the event loop, so that it raises CancelledError here.
+            # The request's state machine has cancelled the calling task. Yield to the event loop, so that the task gets its
+            # CancelledError here.
             await asyncio.sleep(0)
         elif self._rules.streams and self._outputs.is_full:
             await self._outputs.wait_until_drained()
@@ -257,9 +258,9 @@ class Run(Generic[T]):
         return True
 
     def note_bypassed(self, num_outputs: int, seconds_ago: float = 0.0) -> None:
-        """Update the request's progress for ``num_outputs`` stream events that reached the client without being queued here.
+        """Update the request's output count and last-token time after a fast path has sent output straight to the client.
 
-        ``seconds_ago`` is the time since the last of them was sent.
+        ``num_outputs`` is the number of response chunks sent, and ``seconds_ago`` is the time since the last of them.
         """
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
@@ -275,7 +276,8 @@ class Run(Generic[T]):
         leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
         self._failures.close_interruption("resumed")
         self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
-        # Give the move at most half of the request's remaining time, because it pauses the output and must not cause a timeout.
+        # Give the migration at most half of the time until the request's deadline, because it pauses the output and must not
+        # cause a timeout.
         seconds = min(seconds, self.seconds_left() / 2)
         self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
         self._handle(steps.Moved())
@@ -290,7 +292,7 @@ class Run(Generic[T]):
         self._failures.is_counted = False
 
     def cut_stream(self) -> None:
-        """Act as if the connection to the decode instance had broken, if the stream is running."""
+        """Simulate a lost connection to the decode instance, so that an audit can test failover. Acts only in mid-stream."""
         if self._machine.is_mid_stream:
             self._handle(steps.Failed(Part.DECODE, PeerUnavailableError("an audit has cut the stream")))
 
@@ -306,7 +308,7 @@ class Run(Generic[T]):
             self._handle(steps.TookOver())
 
     def stay(self, error: KvferryError | None = None) -> None:
-        """Cancel the current move, if there is one, so that the request continues on its source instance."""
+        """Cancel this request's migration to another instance, if one is under way, so that it continues where it is."""
         if self.current_move:
             self._handle(steps.Stayed(error))
 
@@ -377,7 +379,11 @@ class Run(Generic[T]):
             log.warning("could not move a request: %s", shown(request=self.id, target=move.target, error=error))
 
     def _fail_over(self, event: steps.Failed) -> None:
-        """Handle a failure after output: complete the stream, continue it elsewhere, or end it with the reason."""
+        """Handle a failure that occurs after the response has started streaming to the client.
+
+        If the last token was already generated, the router finishes the response itself. Otherwise it resumes the request on
+        another instance or, if that is impossible, ends the stream with an error that says why.
+        """
         if event.part is Part.DECODE and (ending := self._request.build_ending()) is not None:
             self._blame(event.part, event.error)
             self._failures.count_failover("completed")
@@ -445,10 +451,13 @@ class Run(Generic[T]):
     async def _run_step(
         self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None
     ) -> list[Ending]:
-        """Run one step of an attempt, such as prefill or decode, and return the resulting events for the state machine.
+        """Run one step of a request, such as prefill or decode, and return the events for the request's state machine.
 
-        On success, the events are the result of ``work`` and then ``done``, each unless it is None. On an error, the only event
-        is ``Failed``.
+        If the step raises an error, the only event is ``Failed``.
+
+        Args:
+            work: Performs the step, and may return an event.
+            done: An optional event to append if the step succeeds.
         """
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
@@ -491,8 +500,8 @@ class Run(Generic[T]):
     async def _choose(self) -> Ending:
         pair = self._only
         if self.destination:
-            # A request that tests migration or failover may continue only on the pair `destination`. If it has already failed
-            # there, end it now instead of retrying until the deadline.
+            # `destination` is the prefill/decode pair to which a test of migration or failover sends this request. No other pair
+            # is allowed, so if the request has already failed there, end it instead of retrying until the deadline.
             if self.pair is self.destination:
                 raise NoWorkersError(self._failures.describe_last())
             pair = self.destination
@@ -588,8 +597,8 @@ class Run(Generic[T]):
             self._cluster.count_handoff(event.error)
 
     def _blame(self, part: Part, error: KvferryError) -> None:
-        # Blame no instance for a failed KV transfer during a move. The KV came from the previous decode instance, so the pair's
-        # prefill instance is not at fault.
+        # Blame no instance if the KV transfer fails while a running request migrates. The KV came from the request's previous
+        # decode instance, so the prefill instance is not at fault.
         if self.offer and error.where.stage is Stage.HANDOFF:
             return
         if self.pair is not None and self._only is None:
@@ -625,7 +634,8 @@ class Run(Generic[T]):
         self.report = None
         if resumes and self.pair is not None:
             self._request.resume()
-            # A failover is the stream's last chance, so instances that refused the request earlier are tried again.
+            # The response is about to resume on another instance, and is lost if none accepts it. Instances that refused this
+            # request earlier therefore become candidates again.
             self._failures.forget_refusals()
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
         if not self.num_failovers:

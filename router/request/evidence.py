@@ -64,9 +64,8 @@ class Evidence:
 
     def report_timeout(self, pair: Pair, demand: Demand, stage: Stage | None, silent_since: float) -> None:
         """Count a timeout against the instances that the request was waiting for."""
-        # Blame the instance that the request was waiting for: side 0 is prefill and side 1 is decode. If the engine always
-        # disaggregates, a prefill timeout counts against both, because the prefill cannot start until the decode instance has
-        # allocated KV blocks.
+        # Side 0 is the prefill instance and side 1 is the decode instance. With ``needs_handoff``, as in SGLang, a prefill
+        # timeout counts against both, because the prefill cannot start until the decode instance has allocated KV blocks.
         sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff else (0,)
         for side in sides:
             name = pair.key[side]

@@ -9,7 +9,10 @@ __all__ = ["cannot_continue", "explain_failure", "has_other_weights"]
 
 
 def cannot_continue(origin: Instance, other: Instance) -> bool:
-    """Return whether the two instances' announced properties rule out that ``other`` continues a stream of ``origin``."""
+    """Return whether the instance ``other`` is known to be unable to take over a response stream from ``origin``.
+
+    That is so if it has other weights, or lacks the engine plugin that it would need to resume the stream.
+    """
     needs_plugin = origin.can_resume and (other.role.decodes or other.kv_format.engine == SGLANG)
     return has_other_weights(origin, other) or (needs_plugin and not other.can_resume)
 

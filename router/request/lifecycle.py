@@ -89,7 +89,8 @@ _RETRIED = frozenset(
         Reason.STALE_GRANT,
         Reason.OUT_OF_BLOCKS,
         Reason.OVERLOADED,
-        # CANCELLED is retried because it means that a peer is shutting down. A client's cancellation arrives as CallerLeft.
+        # CANCELLED means that a peer is shutting down, so a retry can succeed. When a client cancels, the router gets the
+        # separate CallerLeft event instead.
         Reason.CANCELLED,
         Reason.WRONG_ROLE,
         Reason.VERSION_MISMATCH,
@@ -120,14 +121,13 @@ class Rules:
 
     Attributes:
         needs_decode: False if prefill alone produces the response.
-        streams: Whether output reaches the client as it is produced. After a failure, the next attempt must then continue that
-            output. The exception is a KV checksum mismatch, which is retried from the start because the client has only the first
-            token by then.
-        deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
+        streams: Whether output reaches the client as it is produced. If so, a retry must continue where the output stopped. Only
+            a KV checksum mismatch is retried from the start, because the client has just the first token by then.
+        deadline: When the whole request must have finished, on the router's clock. May be infinite.
         max_attempts: The limit on the first try plus its retries. The count restarts after each failover.
-        max_failovers: How often a stream may continue on other instances.
-        needs_grant: Whether the router must reserve KV blocks on the decode instance before prefill. It is False if the engine
-            allocates them itself. The state GRANTING is then used only to prepare the continuation of a stream.
+        max_failovers: How many times an interrupted stream may continue on other instances.
+        needs_grant: Whether the router must reserve KV blocks on the decode instance before prefill, which it does in the state
+            GRANTING. If False, the engine allocates them, and the request enters that state only to prepare to resume a stream.
     """
 
     needs_decode: bool
@@ -335,7 +335,10 @@ class Attempts:
         self._rollout_since = None
 
     def _move(self, event: RequestEvent, _: float) -> Sequence[Command]:
-        """Start a move: keep the current decode step running with its output held back, and start another attempt at once."""
+        """Start migrating a running request to another decode instance, as a new attempt that begins at once.
+
+        The call to the current decode instance stays open meanwhile, but its output is held back from the client.
+        """
         assert isinstance(event, Moved)  # noqa: S101 - guaranteed by the transition table
         if self._source is not None:
             raise InternalError("the request is already moving")
@@ -380,7 +383,7 @@ class Attempts:
         return [RestoreSource(error)]
 
     def _has_followed(self, event: Failed) -> bool:
-        """Return whether the request has met an engine error or a crash on two instances, and so is probably their cause."""
+        """Return whether the request itself probably causes its failures: two instances crashed, or two had an engine error."""
         return (self._had_engine_error and isinstance(event.error, EngineError)) or (self._had_crash and event.crashed)
 
     def _may_retry(self, event: Failed, now: float) -> bool:

@@ -1,7 +1,7 @@
-"""The state of a running request that is moving from one decode instance (the source) to another (the target).
+"""The state of a running request's migration (*move*) from one decode instance, the source, to another, the target.
 
-The attempt on the source keeps running, but is *held*: it passes nothing on to the client. Once the target has produced the next
-token, the source's attempt ends. If the move fails before then, the request continues on the source.
+The request keeps running on the source, but is *held*: the router does not forward that output to the client. Once the target has
+produced the next token, the request ends on the source. If the migration fails before then, it continues there.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ from kvferry.router.request.feedback import Feedback
 
 @dataclass(slots=True, eq=False)
 class Move:
-    """A running request's move from one decode instance (the source) to another (the target).
-
-    ``attempt``, ``pair`` and ``feedback`` belong to the source, and are restored if the move fails.
+    """The migration of a running request from one decode instance (the source) to another (the target).
 
     Attributes:
-        target: The decode instance to move to. It is None if the source seems hung, and the scheduler then chooses one.
-        offer: The hand-off name and addresses with which the target fetches the KV from the source, if the engine needs them.
+        pair: The request's prefill and decode instances before the migration. It is restored if the migration fails, as are
+            ``attempt`` and ``feedback``.
+        attempt: The request's execution on the source.
+        feedback: Reports that execution's progress to the router's scheduler.
+        target: The decode instance to migrate to. It is None if the source seems hung, and the scheduler then chooses one.
+        offer: The transfer name and addresses with which the target fetches the KV from the source, if the engine needs them.
         seconds: How long the target has to take over.
-        ended: Resolves when the move succeeds or fails. Wait with ``asyncio.wait``, so that a cancelled waiter does not cancel it
-            for the others.
-        has_lost_source: The attempt on the source has failed. There is nothing to return to, so ``seconds`` no longer applies.
-        has_stayed: The move has ended, and the request is still on its source.
-        error: Why the move failed. It is None if the move was called off because the source finished or recovered first.
+        ended: Resolves when the migration succeeds or fails. Wait with ``asyncio.wait``, so that a cancelled waiter does not
+            cancel it for the others.
+        has_lost_source: The request has failed on the source. It cannot return there, so ``seconds`` no longer applies.
+        has_stayed: The migration has ended, and the request is still on its source.
+        error: Why the migration failed. It is None if it was cancelled because the source finished or recovered first.
     """
 
     pair: Pair

@@ -21,10 +21,13 @@ _TIMER_SLACK_SECONDS = 0.05
 async def place_attempt(
     cluster: Cluster, demand: Demand, failures: RequestFailures, expires_at: Callable[[], float], *, is_moving: bool
 ) -> tuple[Pair, Flight | None]:
-    """Return the instances of the next attempt, and the scheduler's record of the attempt if the scheduler chose them.
+    """Choose the prefill and decode instances for a request's next attempt.
 
-    A client cannot retry half a stream, so a failover that finds no instance has two last resorts: it returns to its own
-    instance although that is draining, or it waits briefly for an instance to become ready.
+    Return them with the scheduler's record of the attempt, which is None if the scheduler did not choose them.
+
+    A client cannot retry a half-finished stream, so a failover tries harder if no instance is available. If only the connection
+    failed, the stream resumes on its previous instance, even one that is draining. Otherwise it waits briefly for an instance to
+    become ready.
 
     Raises:
         NoWorkersError: No instance can serve the request.
@@ -54,8 +57,8 @@ def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str])
     """
     now = cluster.clock.now()
     flight = None
-    # If the engine always disaggregates, try to pair the new decode instance with a prefill instance, even if the KV comes from
-    # the old decode instance. The KV has to be computed again if the request is preempted later.
+    # Some decode engines cannot prefill by themselves. For those, try to assign a prefill instance too, even if the old decode
+    # instance supplies the KV. It is needed to recompute the KV if the request is preempted later.
     if demand.needs_handoff:
         decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
         avoided = Failures(excluded=(decodes | excluded) - {move.target})

@@ -85,10 +85,10 @@ class RequestFailures:
         return failures
 
     def take_drained_pair(self) -> Pair | None:
-        """Return the instances on which to resume an interrupted stream in place, as a last resort, or None.
+        """Return the prefill/decode pair that resumes an interrupted stream on its original instance, or None.
 
-        A stream may return to its own instance once per interruption, and only if its connection failed and not the instance.
-        That instance may be draining, in which case the scheduler would never choose it.
+        This is a last resort. It bypasses the scheduler, which would never choose that instance if it is draining. It is allowed
+        once per interruption, and only if the connection failed rather than the instance.
         """
         interruption = self._interruption
         if interruption is None or not interruption.may_return:
@@ -161,8 +161,8 @@ class RequestFailures:
     def note_stay(self, error: KvferryError | None) -> None:
         """Record that a migration has failed, so that the request stays on its current decode instance.
 
-        If ``error`` says that the new instance refused the request, the next migration avoids that instance. Instances that
-        failed in other ways are no longer avoided.
+        If ``error`` says that the target instance refused the request, later migrations avoid that instance for a while. The
+        request's other failures are forgotten, so the instances that caused them may be tried again.
         """
         self._note_refusal(error)
         self._failures = Failures()
@@ -243,13 +243,13 @@ class RequestFailures:
         return {name for name, each in self._cluster.registry.records.items() if self._is_unfit(origin, each.instance)}
 
     def _is_unfit(self, origin: Instance, other: Instance) -> bool:
-        """Return whether the announced model or weights of ``other`` rule out that it resumes a stream of ``origin``.
+        """Return whether instance ``other`` cannot resume a stream from ``origin``, because its model or weights differ.
 
-        This is always False for an instance that checks its compatibility itself when it gets the request.
+        Return False if ``other`` can be trusted to reject an incompatible stream itself.
         """
         record = self._cluster.registry.records.get(other.name)
-        # An instance can announce that it rejects incompatible streams itself (can_prove). Trust that only while the instance is
-        # ready, because otherwise it may be restarting with an older kvferry version that lacks the check.
+        # can_prove means that an instance checks for itself whether its model and weights can resume a stream. Rely on that only
+        # while it is ready, because otherwise it may be restarting with an older kvferry version that lacks the check.
         is_ready = record is not None and record.is_ready
         if origin.can_prove and other.can_prove and is_ready:
             return False
@@ -273,7 +273,10 @@ class RequestFailures:
 
 
 def locate_error(error: KvferryError, part: Part, pair: Pair | None) -> KvferryError:
-    """Fill in the error's stage and peer if they are missing. A failed hand-off is attributed to the pair."""
+    """Return a copy of ``error`` that says at which stage and on which instance the request failed.
+
+    Only missing fields are filled in. A failed hand-off names both the prefill and the decode instance.
+    """
     stage = error.where.stage or part.stage
     peer = error.where.peer
     if peer is None and pair is not None and part is not Part.CHOICE:

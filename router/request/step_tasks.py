@@ -36,10 +36,12 @@ class StepTasks:
         # All steps run in this context, so that their trace spans are siblings even though one step starts the next.
         self._context = contextvars.copy_context()
         self._tasks: dict[Part, asyncio.Task[None]] = {}
-        self._free: asyncio.Task[None] | None = None  # The task whose step is just finishing, which the next step can reuse.
-        self._next: Step | None = None  # The step that will run next on the finishing step's task.
-        # During a move, the decode task on the instance that the request is leaving. It keeps running, but its events are not
-        # reported.
+        # The asyncio task that is just finishing one step of the request, such as prefill. The next step can reuse it.
+        self._free: asyncio.Task[None] | None = None
+        # The request's next step, such as decode, which will reuse the asyncio task of the step that is just finishing.
+        self._next: Step | None = None
+        # While the request migrates to another instance, this task still reads from the old decode instance. Its output is
+        # withheld from the client.
         self._held: asyncio.Task[None] | None = None
 
     def is_in_step(self) -> bool:
@@ -71,10 +73,10 @@ class StepTasks:
         return self._held is not None and self._held is asyncio.current_task()
 
     def hold(self) -> None:
-        """Stop treating the running decode task as the request's decode step, so that a migration can start a new one.
+        """Set aside the task that reads from the old decode instance, so that a migration can start one for the new instance.
 
-        The old task is not cancelled, and :meth:`restore_held` reinstates it if the migration fails. It must not finish before
-        then, because its final events would be dropped.
+        The old task keeps running, and :meth:`restore_held` reinstates it if the migration fails. It must not finish while it is
+        set aside, because the request's state machine would never receive its outcome.
         """
         self._held = self._tasks.pop(Part.DECODE)
 
@@ -93,9 +95,10 @@ class StepTasks:
             step = self._finish(step, await step.work())
 
     def _finish(self, step: Step, endings: Sequence[Ending]) -> Step | None:
-        """Pass a finished step's final events to the request's state machine.
+        """Report the results of a finished step of a request, such as its prefill, to the request's state machine.
 
-        If they start further steps, return the first, which the calling task then runs.
+        If the state machine then starts further steps, return the first, so that the calling asyncio task can be reused to run
+        it.
         """
         tasks = self._tasks
         part = step.part
@@ -103,7 +106,8 @@ class StepTasks:
         try:
             for ending in (*endings, None):
                 if tasks.get(part) is not self._free or (self._next and self._next.part is part):
-                    break  # Stop reporting the step's events if an earlier one has cancelled or restarted the step.
+                    # Handling one of this step's final events has cancelled or restarted the step, so drop the remaining ones.
+                    break
                 if ending:
                     step.report(*ending)
                 else:

@@ -40,7 +40,7 @@ __all__ = [
 
 
 class Part(Enum):
-    """A step of an attempt that can fail or be cancelled."""
+    """One step of the router's attempt to serve a request, such as its prefill. Each step can fail or be cancelled."""
 
     # Hash by identity for speed. Enum's own hash is Python code, and each request event needs several hashes.
     __hash__ = object.__hash__
@@ -104,12 +104,13 @@ class Closed(msgspec.Struct, frozen=True):
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """Event: one step of the request's current attempt, such as its prefill or decode, has failed.
+    """Reports that one step of the current attempt to serve a request, such as its prefill or decode, has failed.
 
     Attributes:
-        crashed: The engine died while running the request, which may be the cause.
-        resumable: Another attempt could continue after the output that the client has.
-        has_run: The request has no output, but is known to have completed an engine step. It may then be retried after a crash.
+        crashed: The engine died while running the request, so the request may have caused the crash.
+        resumable: Another attempt could continue after the output that the client has already received.
+        has_run: The request has completed an engine step, although it has no output yet. This exempts it from the rule that a
+            request is not retried after a crash, in case it crashes the next engine too.
     """
 
     part: Part
@@ -120,9 +121,9 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """The request is to continue on another decode instance, although its attempt has not failed.
+    """Event: the request is to migrate to another decode instance, although its current one has reported no error.
 
-    ``is_failover`` means that its instance seems hung. The move then counts as a failover, and is retried like one.
+    ``is_failover`` means that the current instance seems hung. The migration is then counted and retried as a failover.
     """
 
     is_failover: bool = False
@@ -133,9 +134,10 @@ class TookOver(msgspec.Struct, frozen=True):
 
 
 class Stayed(msgspec.Struct, frozen=True):
-    """Event: the request's move to another decode instance is cancelled, and it stays where it was.
+    """Event: the request's migration is cancelled, so it stays on its current decode instance.
 
-    The cause is ``error``, or else that the original instance has finished the request or recovered.
+    ``error`` is set if the migration failed. Otherwise it is no longer needed, because the current instance has finished the
+    request or has recovered.
     """
 
     error: KvferryError | None = None
@@ -188,7 +190,7 @@ class StartDecode(msgspec.Struct, frozen=True):
 
 
 class Emit(msgspec.Struct, frozen=True):
-    """Send the current event's output to the client."""
+    """A command of the request's state machine: forward the output just received from the engine to the client."""
 
 
 class Cancel(msgspec.Struct, frozen=True):
@@ -231,7 +233,7 @@ class ReleaseSource(msgspec.Struct, frozen=True):
 
 
 class RestoreSource(msgspec.Struct, frozen=True):
-    """Command to abandon a move: abort the request on the new decode instance, and continue it on the original one.
+    """Command to abandon a request's migration: abort it on the new decode instance, and continue on the original one.
 
     ``error`` is the new instance's failure, if any.
     """

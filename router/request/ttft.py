@@ -49,7 +49,7 @@ def split_ttft(
     """
     spans = [span for span in timeline.spans if span.start <= first_token_at]
     if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
-        report = None  # Ignore the hand-off report of a failover, because that transfer happened after the first token.
+        report = None  # The request failed over after its first token, so the last attempt's KV transfer is not part of the TTFT.
     seconds = _NO_SECONDS.copy()
     position = arrived
     for stage, boundary in _list_boundaries(timeline, spans, first_token_at, pair, report):
@@ -64,7 +64,8 @@ def _list_boundaries(
     timeline: Timeline, spans: list[Span], first_token_at: float, pair: Pair, report: HandoffReport | None
 ) -> list[_Boundary]:
     boundaries: list[_Boundary] = []
-    # The timeline spans of the latest attempt's calls to engines, by name, such as "prefill" or "decode".
+    # The start and end of each call to an engine, by name ("prefill" or "decode", for example). If the request was retried, only
+    # its last attempt counts.
     calls: dict[str, Span] = {}
     waiting = TtftStage.QUEUE
     for span in spans:

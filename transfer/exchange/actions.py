@@ -19,7 +19,7 @@ __all__ = ["AwaitStart", "Decline", "Finish", "Notify", "Renew", "Return", "Send
 
 
 class Send(Struct, frozen=True):
-    """A decode rank's request to write KV into the destination blocks that ``ticket`` names."""
+    """A decode rank's request that the prefill side send it KV. ``ticket`` has its address and destination blocks."""
 
     call: int
     request: Request
@@ -45,7 +45,7 @@ class Finish(Struct, frozen=True):
 
 
 class AwaitStart(Struct, frozen=True):
-    """A request that is answered once the prompt's prefill has started."""
+    """A router's call to a prefill sidecar that returns once the prefill of a given prompt has started."""
 
     call: int
     request: Request
@@ -83,14 +83,17 @@ class Return(Struct, frozen=True):
 
 
 Wait: TypeAlias = Send | Watch | Finish | AwaitStart
-"""The kinds of request that wait until the prefill rank has offered the prompt. All others are answered at once."""
+"""The requests that a sidecar cannot answer until its prefill rank has announced the prompt's hand-off.
+
+All other requests are answered at once.
+"""
 
 
 def read_action(call: int, request: Request, ticket: Ticket | None) -> Wait | Notify | Decline | Renew | Return:
-    """Convert a wire request to the type for its action.
+    """Convert a decode rank's generic ``Request`` message to the specific class that its ``action`` field selects.
 
-    ``ticket`` names the destination blocks. Raises ProtocolError if a SEND request lacks one, or if a WATCH, FINISH or
-    AWAIT_START request has one.
+    ``ticket`` names the destination blocks, which only a request to send KV needs. Raises ProtocolError if such a request lacks a
+    ticket, or if a request that only waits for the prefill has one.
     """
     match request.action:
         case Action.SEND if ticket is not None:

@@ -48,7 +48,7 @@ _FOR_FILLS = (Fill, Cancel)
 
 OnPushed = Callable[[HandoffReport | None, KvferryError | None], None]
 Run = Callable[..., None]
-"""Runs a function with the given arguments under the lock of a rank's :class:`Exchange`, after any running event handler."""
+"""Calls ``function(*args)`` under the lock of a rank's hand-off state machines, once they have handled the current event."""
 
 
 class Push(Protocol):
@@ -77,13 +77,18 @@ class DataPlane(Protocol):
     ) -> Callable[[], object]:
         """Permit peers to write the blocks in ``wanted``, and return the function that revokes this permission (the grant).
 
-        ``on_end`` is called once, when no write can reach the blocks any more. ``on_progress`` may be called with the token up to
-        which all pages have arrived. If ``on_device`` is set, the blocks are in the rank's GPU cache, and ``view`` is the index
-        of the set of cache arrays that holds them.
+        Args:
+            on_device: Whether the blocks are in the rank's GPU cache.
+            on_end: Called once, when no write can reach the blocks any more.
+            on_progress: May be called with the token index up to which all KV has arrived.
+            view: If the GPU cache has several sets of arrays, each with its own layout, the index of the set that has the blocks.
         """
 
     def start_push(self, order: sends.StartPush, on_end: OnPushed, run: Run) -> Push:
-        """Start a transfer into a peer's grant. ``on_end`` is called once, when the transfer no longer reads its source."""
+        """Start writing KV into the blocks that a peer has reserved for it.
+
+        ``on_end`` is called once, when the transfer no longer reads the source blocks.
+        """
 
     def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         """Send a request to the sidecar at HOST:PORT, and return the function that cancels it. Event loop only."""
@@ -116,8 +121,8 @@ class Exchange:
     Call its methods on the event loop; callbacks may come from any thread.
 
     Args:
-        pool: Supplies the address, layout and model fingerprint of the rank's pool. The blocks in this ticket are ignored. Only
-            NIXL transfers need it.
+        pool: The address, layout and model fingerprint of the rank's KV pool, which only NIXL transfers need. Its list of blocks
+            is ignored.
         ticker: The timer that triggers deadline checks. Several ranks can share one.
 
     Attributes:
@@ -157,12 +162,15 @@ class Exchange:
         self._error: KvferryError | None = None
 
     def receive(self, messages: Iterable[FromRank]) -> None:
-        """Handle messages from the rank."""
+        """Pass an engine rank's messages to the state machines that send and receive its KV."""
         self._serial.run(self._step_messages, messages)
         self._keep_ticking()
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        """Handle a peer's request, and return the function that cancels it. ``reply`` gets the answers."""
+        """Start handling a peer's hand-off request, such as one for KV blocks, and return a function that cancels it.
+
+        ``reply`` is called with each response for the peer.
+        """
         if self._error is not None:
             reply(Answer(error=self._error))
             return lambda: None
@@ -260,8 +268,8 @@ class Exchange:
     def _end_push(self, order: sends.StartPush, report: HandoffReport | None, error: KvferryError | None) -> None:
         if order.path is DevicePath.RDMA and report is not None:
             report = dataclasses.replace(report, path=Path.RDMA_DIRECT)
-        # Do not confirm the transfer if the prefill rank has withdrawn this KV. The rank may have reused the blocks while this
-        # sidecar was stalled, so the sent data could be wrong. Test transfers have negative keys and need no check.
+        # Do not report success if the prefill rank has withdrawn this KV during the transfer. The rank may already have reused
+        # the blocks, so the sent data could be wrong. A negative ``order.key`` marks a test transfer, which needs no check.
         if order.call in self._pushes and order.key > 0 and self._rank.is_revoked(order.key):
             why = "the prefill rank withdrew it while it was being sent"
             self._step_offers(Withdraw(order.key, make_refusal(order.ticket.grant.request, why)))

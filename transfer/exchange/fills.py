@@ -60,7 +60,7 @@ class FillState(IntEnum):
     OPENING = auto()
     RECEIVING = auto()
     CONFIRMING = auto()
-    """No peer can write the destination blocks any more, and only the prefill sidecars' responses are outstanding."""
+    """Write access to the destination blocks has ended. The decode sidecar still awaits the prefill sidecars' responses."""
     REVOKING = auto()
     """The receive operation has failed. That is not reported yet, because a peer may still write its destination blocks."""
     GONE = auto()
@@ -149,8 +149,8 @@ class _Fill(Struct, eq=False):
     setback: KvferryError | None = None
     may_retry: bool = False
     blames_path: bool = False
-    # Whether later requests may list only the blocks to fill, instead of the block table from the start of the prompt. It stays
-    # True only if every prefill rank's response permits that.
+    # Whether the decode rank may shorten its later requests for KV, by listing only the blocks to be written instead of all
+    # blocks from the start of the prompt. Every prefill rank must permit this in its response.
     allows_offset: bool = True
 
 
@@ -159,7 +159,8 @@ class FillTable:
 
     def __init__(self) -> None:
         self._fills: dict[int, _Fill] = {}
-        # The prefill ranks that still expect this rank to request further segments of a hand-off.
+        # A long prompt's KV is requested in several parts. These prefill ranks are waiting for this rank's next request, and must
+        # be notified if it exits.
         self._unfinished: dict[object, tuple[str, Request]] = {}
         self._commands: list[Command] = []
 
@@ -180,7 +181,7 @@ class FillTable:
         elif isinstance(event, GrantEnded):
             self._end_grant(self._fills[event.fill], event.error)
         elif isinstance(event, Answered):
-            # An answer or a cancellation is ignored if it arrives after its receive operation has ended.
+            # Ignore a prefill rank's response, or a cancellation, if the KV transfer that it refers to has already ended.
             if (fill := self._fills.get(event.fill)) and event.source in fill.pending:
                 self._take_answer(fill, event.source, event.answer)
         elif isinstance(event, Arrived):
@@ -201,10 +202,10 @@ class FillTable:
         return self._commands
 
     def list_declines(self) -> list[tuple[str, Request]]:
-        """Return the DECLINE requests that release the prefill ranks' KV if this rank exits.
+        """Return the messages to send if this decode rank exits, so that prefill ranks free the KV that they keep for it.
 
-        A long prompt is requested in segments. Between two of them no request is in flight, so the prefill ranks would not
-        otherwise learn of the exit.
+        A long prompt's KV is fetched with several requests in turn. Between two of them nothing is in flight, so the prefill
+        ranks would not otherwise notice the exit.
         """
         return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.values()]
 
@@ -236,8 +237,8 @@ class FillTable:
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
         for address, request in order.sources:
-            # This method tracks which prefill ranks still expect more requests for a prompt's KV. A RETURN request only reports
-            # the end of a NIXL read and says nothing about that, so skip it.
+            # Skip RETURN messages, which only report that a NIXL read has ended. They do not change what this method tracks:
+            # whether a prefill rank should expect more requests for a prompt's KV.
             if request.action is Action.RETURN:
                 continue
             key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
@@ -257,7 +258,8 @@ class FillTable:
 
     def _call(self, fill: _Fill, ticket: Ticket | None) -> None:
         for source, (address, request) in enumerate(fill.order.sources):
-            # A request is marked redundant if another prefill rank sends the same KV. Send it, but do not wait for its response.
+            # A redundant request asks its prefill rank for no KV, because other ranks supply it. It is still sent, so that the
+            # rank can free its blocks, but the transfer does not wait for the response.
             if not request.is_redundant:
                 fill.pending[source] = ()
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))

@@ -21,10 +21,11 @@ class Policy(Protocol):
     """The hand-off rules for one kind of engine: vLLM, or a user of kvferry's Python ``Client``.
 
     Attributes:
-        has_unique_names: Whether the name of a hand-off that has ended can never be used again.
-        has_notes: Whether the prefill rank may wait for opaque bytes from a decode rank (a note) before it announces its KV.
-        returns_reports: Whether the prefill rank receives the transfer reports when its hand-off ends.
-        has_cached_prefix: Whether a decode rank may already have leading blocks, which it then never requests.
+        has_unique_names: Whether each hand-off has an ID (name) that is never reused, even after the hand-off has ended.
+        has_notes: Whether a decode rank can send application data (a note), for which the prefill rank may wait before it makes
+            its KV available.
+        returns_reports: Whether the prefill rank receives the statistics of its transfers when its hand-off ends.
+        has_cached_prefix: Whether a decode rank may already have a prompt's leading blocks, which it then never requests.
     """
 
     has_unique_names: bool
@@ -36,10 +37,10 @@ class Policy(Protocol):
         """Return how many decode ranks must receive a prompt's KV before the prefill rank may free it."""
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        """Return an error if the requesting decode rank is not an intended receiver of this prompt's KV, otherwise None.
+        """Return an error if the requesting decode rank must not receive this prompt's KV, otherwise None.
 
-        ``requested`` is used to detect duplicates. For each earlier request, it has the decode rank's index and the index of the
-        part of the prompt (segment) that was requested.
+        ``offer`` describes the KV that the prefill rank holds. ``requested`` lists the earlier requests for it, so that a
+        duplicate can be refused. A prompt can be requested in several parts, so each entry is (decode rank index, part index).
         """
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:

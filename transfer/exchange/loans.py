@@ -1,7 +1,8 @@
-"""Presents NIXL reads to the hand-off state machines as if they were kvferry's own transfers, which the sender writes.
+"""Adapts NIXL transfers, in which the receiver pulls KV, to the hand-off state machines, which expect the sender to push.
 
-A *loan* starts when the prefill sidecar tells a decode rank which blocks to read, and ends when that rank reports the end of its
-read. It can be aborted at once, because the decode rank discards any KV that the prefill sidecar does not confirm afterwards.
+A *loan* is the period in which a decode rank may read a prefill rank's blocks. It starts when the prefill sidecar sends the list
+of blocks, and ends when the decode rank reports that it has stopped reading. An abort need not wait for the read, because the
+decode rank uses the KV only if the prefill sidecar confirms it afterwards.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class _Lending:
         self.end = end
 
     def feed(self, num_layers: int) -> None:
-        """Ignore the progress of layers, because NIXL reads only blocks whose layers are all complete."""
+        """Ignore a report that prefill has computed more layers. NIXL reads a block only once all its layers are complete."""
 
     def abort(self, error: KvferryError) -> None:
         self.end(None, error)

@@ -40,11 +40,11 @@ class Marks:
     def revoke(self, key: int) -> None:
         if not self.is_revoked(key):
             self._entries[key % _NUM_ENTRIES] = key
-            memory_fence()  # The sidecar must be able to see the revocation before this rank reuses the offer's memory.
+            memory_fence()  # The sidecar must see that the prompt's KV is revoked before this rank overwrites that KV.
 
     def is_revoked(self, key: int) -> bool:
-        # The fence orders the caller's earlier reads of the KV before this check. If the CPU made the check first, the rank could
-        # revoke and overwrite the KV between the two without being noticed.
+        # After sending KV, the sidecar calls this to check that the prefill rank has not reclaimed that memory. The fence keeps
+        # the CPU from moving the check before the reads of the KV, which could let an overwrite go unnoticed.
         memory_fence()
         return self.fd < 0 or self._entries[key % _NUM_ENTRIES] >= key
 

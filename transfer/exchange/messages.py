@@ -99,12 +99,12 @@ class Kind(IntEnum):
 
 
 class Action(IntEnum):
-    """What a request asks of a prefill rank. :mod:`.actions` has a type for each."""
+    """The operation that a decode rank requests from a prefill rank. :mod:`.actions` defines a class for each operation."""
 
     SEND = 0
     """Write KV into the destination blocks that come with the request."""
     WATCH = 1
-    """Respond whenever the prefill rank can supply more blocks. The last response comes once they reach ``Request.end_block``."""
+    """Send a progress update whenever more of the prompt's blocks become available, up to ``Request.end_block``."""
     AWAIT_START = 2
     """Respond once the prompt's prefill has started. Cancelling this request, unlike any other, does not end the hand-off."""
     NOTIFY = 3
@@ -113,24 +113,24 @@ class Action(IntEnum):
     RETURN = 6
     """Report that the decode rank has finished reading the prefill rank's blocks by NIXL."""
     FINISH = 7
-    """Report that a decode rank needs no more KV of any cache group.
+    """Tell the prefill side that a decode rank needs no more of this prompt's KV, from any KV cache group.
 
-    The response carries the metadata that the prefill rank has attached to the prompt.
+    The response carries any extra bytes that the prefill rank has attached to the hand-off, such as the first output token.
     """
 
 
 class Loan(Struct, frozen=True, omit_defaults=True):
-    """Lets a decode rank read its tokens [first, end) from ``blocks`` of the prefill rank's cache, by NIXL.
+    """Lets a decode rank read the KV of tokens [first, end) from ``blocks`` of the prefill rank's cache, by NIXL.
 
-    The prefill rank may reuse the blocks at any time. The KV is thus valid only once the decode rank has sent :class:`Returned`,
-    and the prefill sidecar has responded with success.
+    The prefill rank may reuse the blocks at any time. After reading, the decode rank must therefore send :class:`Returned`, and
+    may use the KV only if the prefill sidecar responds with success.
 
     Attributes:
         token: The ID of the prefill rank's cache, which changes when that rank restarts.
-        description: The NIXL metadata of that cache. It is sent only with the test transfer that verifies the path.
-        source: The prefill rank's index in ``Fill.sources``.
-        is_by_token: Whether the two ranks' block sizes differ, so that parts of blocks are read. Both caches are then addressed
-            in token-major order (``formats.order_by_token``).
+        description: The NIXL metadata of that cache. It is sent only with the test transfer that checks that NIXL works.
+        source: The index of this prefill rank among those that the decode rank fetches from (``Fill.sources``).
+        is_by_token: Whether partial blocks are read, because the ranks' block sizes differ. Both caches are then addressed with
+            each token's keys and values side by side.
     """
 
     number: int
@@ -221,18 +221,20 @@ class Request(Message, frozen=True, tag=1):
 
     @property
     def kind(self) -> Kind:
-        """Whether the request is from vLLM or a Python ``Client``.
+        """Whether the request is from vLLM or from kvferry's Python ``Client``.
 
-        This is derived from ``local_rank``, because the messages of earlier releases have no field for it.
+        Messages of earlier releases do not state this, so it is inferred from ``local_rank``, which vLLM leaves unset.
         """
         return Kind.VLLM if self.local_rank is None else Kind.CLIENT
 
 
 class Call(Message, frozen=True, tag=2):
-    """Carries a request from one sidecar to another.
+    """Carries a decode rank's request from its sidecar to a prefill sidecar.
 
-    ``grant`` names the destination blocks. ``pool`` has the receiver's address, layout and model fingerprint. It is encoded
-    separately, so that it needs to be decoded only once per peer.
+    Attributes:
+        grant: The permission to write KV into the decode rank's destination blocks.
+        pool: The decode side's address, KV layout and model fingerprint. They are serialized separately, so that the prefill
+            sidecar parses them only once per peer.
     """
 
     id: int
@@ -242,21 +244,22 @@ class Call(Message, frozen=True, tag=2):
 
 
 class Answer(Message, frozen=True, tag=3):
-    """The response to a decode rank's request for KV.
+    """The response to a decode rank's request for KV: either its final outcome, or an update on the prefill's progress.
 
-    It is either the final outcome, or a progress update for a request that subscribes to the prefill's progress (WATCH).
+    A test transfer, mentioned below, sends known bytes to check a GPU-to-GPU path before it carries KV.
 
     Attributes:
-        promised: None in the final response. In a progress update, the number of missing blocks per KV cache group that the
-            decode rank may now request. A decode rank with a different sharding instead gets the number of computed tokens.
+        promised: How many of its missing blocks the decode rank may now request, per KV cache group. If the two sides are sharded
+            differently, it counts computed tokens instead. It is None in the final response.
         split_tokens: The token at which the prefill instance stops, if the decode instance computes the rest of the prompt.
-        loan: The blocks to read by NIXL. ``promised`` is then an empty tuple, because a final response follows.
-        tokens: Cache IDs, not prompt tokens. A test transfer returns one for each prefill rank, and later requests repeat it so
-            that a restart of that rank is detected.
+        loan: The prefill rank's blocks that the decode rank may read by NIXL. Such a response is not final, so ``promised`` is an
+            empty tuple.
+        tokens: An ID of each prefill rank's KV cache (not prompt tokens). A test transfer returns the IDs, and later requests
+            repeat them so that a rank's restart is detected.
         may_retry: Whether only the GPU-to-GPU path has failed, so that every prefill rank still has the KV for a retry.
         blames_path: Whether a GPU-to-GPU transfer has failed or stalled. ``may_retry`` implies that.
         allows_offset: Whether later requests may list only the blocks to fill, instead of the block table from the start of the
-            prompt. It is set in responses to WATCH requests and test transfers, and requires equal block sizes.
+            prompt. It is set for progress subscriptions and test transfers, if both sides have the same block size.
     """
 
     id: int = 0
@@ -287,7 +290,10 @@ class Ping(Message, frozen=True, tag=5):
 
 Reply: TypeAlias = Callable[[Answer], None]
 Submit: TypeAlias = Callable[[Request, Ticket | None, Reply], Callable[[], object]]
-"""Starts a request and returns the function that cancels it. That function and the reply callback may be called on any thread."""
+"""Submits a decode rank's hand-off request, with a callback for the reply, and returns a function that cancels it.
+
+Both the callback and the cancel function may be called on any thread.
+"""
 
 
 # --- Messages from an engine rank to its sidecar ---
@@ -342,9 +348,10 @@ class Offer(Message, frozen=True, tag=11):
 
     @property
     def kind(self) -> Kind:
-        """Whether the KV is from vLLM or a Python ``Client``.
+        """Whether the KV's sender is vLLM or kvferry's Python ``Client``.
 
-        This is derived from ``num_readers``, because the messages of earlier releases have no field for it.
+        The messages of earlier releases have no field for this, so it is inferred from ``num_readers``, which only a ``Client``
+        sets.
         """
         return Kind.CLIENT if self.num_readers else Kind.VLLM
 
@@ -360,7 +367,10 @@ class PageState(IntEnum):
     READY = 2
     """The block can be read in the sidecar's shared memory."""
     COMPUTING = 3
-    """The block is being computed in shared memory. The layers that :class:`Layers` has reported can be read."""
+    """The prefill is writing the block in the sidecar's shared memory.
+
+    Each layer becomes readable once the rank reports it as computed, in a :class:`Layers` message.
+    """
     ON_DEMAND = 4
     """The rank copies the block from its GPU to host memory when the sidecar asks for that with :class:`Stage`."""
     ON_DEVICE = 5
@@ -368,13 +378,13 @@ class PageState(IntEnum):
 
 
 class Pages(Message, frozen=True, tag=12):
-    """Tells the sidecar where it can read ``count`` of a prompt's blocks, from index ``first`` on.
+    """A prefill rank's message that tells its sidecar where to read ``count`` KV blocks of a prompt, from index ``first``.
 
     Attributes:
-        state: The blocks' new state. ON_DEMAND (copied from the GPU on request) never overrides a state that was reported
-            earlier.
-        is_leased: Whether ``blocks`` are staging slots in host memory, which the rank must keep until the sidecar sends
-            :class:`Drained` or :class:`Released`.
+        state: Whether the blocks are ready, and in which memory. ON_DEMAND, which means that the rank copies them from the GPU on
+            request, applies only to blocks that have no state yet.
+        is_leased: Whether ``blocks`` are staging slots in host memory. The rank must not reuse those until the sidecar returns
+            them with a :class:`Drained` or :class:`Released` message.
         end_token: The number of leading tokens that have been computed in all full-attention cache groups.
     """
 
@@ -418,24 +428,29 @@ class Withdraw(Message, frozen=True, tag=15):
 
 
 class WithdrawName(Message, frozen=True, tag=16):
-    """Fails all present and future requests for a Python ``Client``'s hand-off, even if its KV has not been announced yet."""
+    """Cancels the hand-off ``name`` on behalf of the Python ``Client`` that was to send it.
+
+    All pending and future requests for its KV fail, even if the client has not started the hand-off yet.
+    """
 
     name: RequestId
 
 
 class Expect(Message, frozen=True, tag=17):
-    """Asks the sidecar to send this prefill rank :class:`Expected` once a decode rank has requested hand-off ``name``."""
+    """A prefill rank's request to be notified when a decode rank asks for the KV of the hand-off ``name``.
+
+    The sidecar notifies it with an :class:`Expected` message.
+    """
 
     name: RequestId
 
 
 class Fill(Message, frozen=True, tag=18):
-    """Asks the decode sidecar to fetch KV by sending each request to the prefill sidecar at its HOST:PORT.
-
-    If ``receive`` is set, the sidecar first opens a grant, which permits peers to write the destination blocks, and attaches it
-    to the requests.
+    """A decode rank's message that asks its sidecar to fetch a prompt's KV from prefill sidecars.
 
     Attributes:
+        sources: The requests to send, each with the HOST:PORT of its prefill sidecar.
+        receive: If set, the sidecar attaches a grant to the requests, which permits peers to write the destination blocks.
         num_bytes: If set, the number of bytes that the prefill ranks must send in total.
         is_first: Whether the engine's other ranks send their own ``Fill`` for this prompt at the same time, so that the sidecar
             can handle them together.
@@ -513,13 +528,12 @@ FromRank: TypeAlias = (
 
 
 class Stage(Message, frozen=True, tag=30):
-    """Asks the rank to copy some of a prompt's blocks from its GPU to staging slots in host memory.
+    """The sidecar's request that a prefill rank copy some of a prompt's KV from its GPU to staging slots in host memory.
 
     Attributes:
-        runs: The [first, end) ranges of the prompt's blocks to copy.
-        pieces: If set, the rank packs these parts of blocks into consecutive slots, and ``runs`` selects among those slots.
-        is_computed: Whether the rank has already reported the tokens of ``pieces`` as computed, so that the copy need not wait
-            for a kernel.
+        runs: The [first, end) ranges of the prompt's blocks to copy. With ``pieces``, they count packed slots instead of blocks.
+        pieces: Slices of blocks to pack into consecutive slots, if the decode rank does not want whole blocks.
+        is_computed: Whether the KV in ``pieces`` is known to be computed, so that the copy need not wait for a GPU kernel.
     """
 
     key: int
@@ -530,7 +544,7 @@ class Stage(Message, frozen=True, tag=30):
 
 
 class Unstage(Message, frozen=True, tag=31):
-    """Tells the rank to free the staging slots of a :class:`Stage`, which no transfer reads any more."""
+    """Tells an engine rank to free the host buffers into which it copied KV for sending, as no transfer reads them now."""
 
     key: int
     job: int
@@ -547,9 +561,10 @@ class Drained(Message, frozen=True, tag=32):
 
 
 class Watched(Message, frozen=True, tag=33):
-    """Tells the prefill rank that a transfer waits for this prompt, so that it reports each ready layer or block at once.
+    """Tells a prefill rank that a transfer is waiting for a prompt's KV.
 
-    ``unwanted`` has the [first, end) ranges of blocks that the decode ranks already have, and that need not be staged.
+    The rank then reports each layer or block to its sidecar as soon as it is computed. ``unwanted`` has the [first, end) ranges
+    of blocks that the decode ranks already have, so that they need not be copied to host memory for sending.
     """
 
     key: int
@@ -569,9 +584,10 @@ class Released(Message, frozen=True, tag=34):
 
 
 class Expected(Message, frozen=True, tag=35):
-    """Tells a prefill rank that a decode rank has requested the hand-off ``name``, in response to :class:`Expect`.
+    """Tells a prefill rank that a decode rank has requested the hand-off ``name``. It is the reply to :class:`Expect`.
 
-    ``note`` has the opaque bytes that came with the first request. ``error`` is set instead if the hand-off has already ended.
+    ``note`` is application data from the first decode rank to request it. ``error`` is set instead if the hand-off has already
+    ended.
     """
 
     name: RequestId

@@ -18,10 +18,10 @@ _MAX_NAMES = 4096
 
 
 class Names:
-    """Remembers the names of a prefill rank's hand-offs that have recently ended or that decode ranks have requested.
+    """Tracks which hand-offs of a prefill rank have recently ended or been requested, by request ID (their name).
 
-    The prefill rank can ask to be notified when a name is requested. The methods return any notifications that are due as
-    ``Expected`` messages, which the caller sends to the rank.
+    The prefill rank can ask to be notified when a decode rank requests a hand-off. The methods return these notifications as
+    ``Expected`` messages, which the caller must send to the prefill rank.
     """
 
     def __init__(self) -> None:
@@ -43,10 +43,13 @@ class Names:
         return self._causes.get(name)
 
     def admit(self, name: RequestId, *, is_unique: bool, is_repeat: bool = False) -> bool:
-        """Return whether the prefill rank may start a hand-off called ``name``. It may not if that name was already cancelled.
+        """Return whether the prefill rank may start the hand-off with the ID ``name``. It may not if that ID was cancelled.
 
-        If ``is_unique`` is set, names are never reused, so a cancelled name stays refused. Otherwise it is refused only once. A
-        prefill that restarts after preemption (``is_repeat``) is also refused if its earlier hand-off has ended.
+        Args:
+            is_unique: Whether the engine never reuses IDs. If so, a cancelled ID stays refused. Otherwise it is refused only
+                once.
+            is_repeat: Whether the prefill is restarting after preemption. If so, it is also refused if its first hand-off has
+                ended.
         """
         if is_repeat and name in self._ended:
             return False

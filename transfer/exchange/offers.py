@@ -74,7 +74,8 @@ _DEVICE_BACKOFF_SECONDS = 300.0
 # Each served request adds its fraction of the prompt's KV to a total. The hand-off is complete once that total reaches this
 # value, which is just below 1 to allow for floating-point rounding.
 _WHOLE = 1 - 1e-9
-# A placeholder for the decode rank's address in failure reports. Only requests that name destination blocks carry the real one.
+# Failure reports show this placeholder if the decode rank's address is unknown. A decode rank sends its address only with the
+# requests that ask for KV to be written into its blocks.
 _UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
 
@@ -84,7 +85,7 @@ class _Offer(Struct, eq=False):
     policy: Policy
     pages: PageTable
     sends: dict[int, _Send] = field(default_factory=dict)
-    # The requests for KV that have arrived, as pairs of a decode rank and a segment number.
+    # A decode rank may request a prompt's KV in several chunks. This holds (decode rank, chunk index) for each request so far.
     requested: set[tuple[int, int]] = field(default_factory=set)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
     reports: list[HandoffReport] = field(default_factory=list)
@@ -117,7 +118,8 @@ class _Send(Struct, eq=False):
     The requested tokens before ``cursor`` have been delivered, and those from there to ``end`` are in the current transfer.
 
     Attributes:
-        credited: For a WATCH request, the token ranges that the same decode rank has since asked to be sent.
+        credited: Used if this request only subscribes to the prefill's progress (WATCH). It has the token ranges whose KV the
+            decode rank has since asked for in other requests.
         unsent: For a GPU-to-GPU request, which may be served out of order, the token ranges that have not been delivered.
     """
 
@@ -151,7 +153,8 @@ class OfferTable:
     """
 
     def __init__(self, address: NodeAddress, layout: Layout, max_staged: int) -> None:
-        # Maps the index of each set of KV cache arrays (a view) to how GPU-to-GPU transfers can read it.
+        # Records the GPU-to-GPU transports (RDMA, NIXL) by which peers can read the rank's KV cache. There is one entry for each
+        # separately exported set of cache arrays. An ordinary cache has only entry 0.
         self.exposed: dict[int, m.Exposed] = {}
         self._address = address
         self._layout = layout
@@ -223,7 +226,8 @@ class OfferTable:
         if (offer := self._offers.get(event.key)) is not None:
             offer.is_aborted |= not offer.is_closed and isinstance(event.error, PeerUnavailableError | None)
             error = event.error or _explain_withdrawal(offer, event)
-            # Remember the preemption, so that the decode ranks' later requests also report it as their cause.
+            # The prefill was preempted after a decode rank had requested its KV, which fails the hand-off. Keep the error, so
+            # that decode ranks whose requests arrive later are told the same cause.
             if event.may_return and offer.has_readers and not offer.is_closed:
                 self._names.keep_cause(offer.terms.name, error)
             self._close(offer, error, may_return=event.may_return)
@@ -302,7 +306,7 @@ class OfferTable:
 
     def _release_if_idle(self, offer: _Offer) -> None:
         if offer.is_closed and not offer.sends and self._offers.pop(offer.terms.key, None) is not None:
-            # An offer with a negative key holds no prompt, but test data for verifying a GPU-to-GPU path. Its end is therefore
+            # A negative key marks a test transfer that verifies a GPU-to-GPU path. It carries no prompt's KV, so its end is
             # neither reported to the prefill rank nor counted in the statistics.
             if offer.terms.key < 0:
                 return
@@ -319,7 +323,10 @@ class OfferTable:
         self._commands.append(Record(report, error, offer.terms.namespace, tally.trace, tally.started_at))
 
     def _decline(self, kind: Kind, name: RequestId, side: str) -> None:
-        """Cancel the hand-off ``name`` and fail its requests, even if the prefill rank has not announced its KV yet."""
+        """Cancel the hand-off ``name`` and fail the decode ranks' requests for its KV.
+
+        This works even before the prefill rank has told the sidecar about the hand-off.
+        """
         policy = POLICIES[kind]
         if (offer := self._named.get(name)) is not None:
             offer.is_aborted = True
@@ -384,7 +391,8 @@ class OfferTable:
     def _admit_direct(self, call: int, request: Request, ticket: Ticket) -> bool:
         """Return whether this rank can serve a GPU-to-GPU request, and respond with an error if it cannot.
 
-        If the request asks for the test pattern that verifies the path, make that pattern available as if it were a prompt's KV.
+        A peer can test the GPU-to-GPU path by requesting known bytes. For such a probe, make those bytes readable as if they were
+        a prompt's KV.
         """
         exposed = self.exposed.get(request.view)
         if obstacle := find_obstacle(exposed, request, ticket):
@@ -400,8 +408,8 @@ class OfferTable:
         ticket = send.ticket
         terms = offer.terms
         if ticket is not None and (error := self._find_intrusion(offer, request)):
-            # This request may not read the prompt's KV. Fail only the request, and keep the KV for the decode ranks for which it
-            # is meant.
+            # This request is not allowed to read the prompt's KV. Reject it, but keep the KV for the decode ranks that are
+            # allowed to.
             self._fail(send, error)
             return
         self._move(send, SendEvent.OFFERED)
@@ -410,9 +418,9 @@ class OfferTable:
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        # From now on, a preemption of the prefill fails the hand-off instead of restarting it, because a decode rank is waiting
-        # for this KV. That includes a rank that has only subscribed to progress (WATCH), because it reserves host memory for the
-        # blocks that are reported to it.
+        # A decode rank is now waiting for this KV, so preempting the prefill must fail the hand-off instead of restarting it.
+        # This applies even if the rank has only subscribed to the prefill's progress, because it reserves host memory as blocks
+        # are reported ready.
         offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
@@ -440,10 +448,10 @@ class OfferTable:
             self._note_credit(send, offer, ticket)
 
     def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Record which tokens a decode rank has requested, and announce any further blocks that it may now request.
+        """Record which tokens' KV a decode rank has requested, and tell that rank which blocks it may request next.
 
-        Blocks that are still being computed are announced only after the finished ones have been requested. Otherwise one request
-        would cover both, and the finished blocks would be delayed.
+        The rank is told about blocks that are still being computed only after it has requested the finished ones. Otherwise it
+        would request both in one transfer, which would delay the finished blocks.
         """
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
@@ -474,7 +482,10 @@ class OfferTable:
         return is_disjoint and ours.total_layers == theirs.total_layers
 
     def _advance(self, send: _Send, offer: _Offer) -> None:
-        """Stage, send or confirm the next part of a decode rank's request, if the blocks that it needs are available."""
+        """Take the next step in serving a decode rank's request for KV, if the blocks that the step needs are available.
+
+        A step copies blocks to host memory, sends them, or replies to the decode rank.
+        """
         request = send.request
         ticket = send.ticket
         if isinstance(send.action, Finish):
@@ -571,16 +582,20 @@ class OfferTable:
         return choose_source(offer.pages, send.reading, ticket, request.first_block * self._size, cursor, max_staged, uses_device)
 
     def _watch_pages(self, offer: _Offer, unwanted: tuple[Run, ...] = ()) -> None:
-        """Tell the prefill rank that a transfer is waiting, so that it reports each ready layer or block without delay.
+        """Tell the prefill rank that a transfer is waiting for this prompt's KV, so that it reports its progress at once.
 
-        ``unwanted`` has the block ranges that the decode side has cached, which the rank need not copy to host memory.
+        ``unwanted`` lists the block ranges that the decode instance has already cached. The prefill rank need not copy those to
+        host memory.
         """
         if not offer.is_watched:
             offer.is_watched = True
             self._commands.append(m.Watched(offer.terms.key, unwanted))
 
     def _stage_ahead(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Have the rank copy the next segment from its GPU while the current one is sent, unless it is in host memory already."""
+        """Have the prefill rank copy the next part of a prompt's KV from GPU to host memory while the current part is sent.
+
+        This does nothing if that part is in host memory already.
+        """
         if send.request.pieces:
             return
         # ConfigError means that the host staging pool is too small for the next part of the KV. This copy is only a prefetch, so
@@ -728,7 +743,7 @@ class OfferTable:
             self._commands += [m.Drained(offer.terms.key, first) for first in drained]
 
     def _serve(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Respond with success to a request whose pages have all been delivered. End the hand-off once all its KV is served."""
+        """Tell a decode rank that the KV it requested has been delivered. End the hand-off if no KV remains to be fetched."""
         request = send.request
         terms = offer.terms
         grant = ticket.grant
@@ -737,7 +752,7 @@ class OfferTable:
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
         # `share` is the fraction of the prompt that this request delivered, and the KV is freed once the shares add up to 1. A
         # GPU-to-GPU request for a single KV cache group counts as 0, because the decode rank may still need other groups. The KV
-        # is then freed once that rank has fetched the rest through host memory or has sent FINISH.
+        # then stays until that rank has fetched the rest through host memory or reports that it has finished.
         if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
@@ -774,7 +789,7 @@ class OfferTable:
         self._commands.append(Respond(send.call, answer))
 
     def _abandon(self, send: _Send, error: KvferryError) -> None:
-        """Fail a request and its whole hand-off, because the decode rank will not repeat the request."""
+        """Fail a decode rank's request for KV that it will not retry, and with it the whole hand-off of that prompt."""
         offer = send.offer
         request = send.request
         self._fail(send, error)

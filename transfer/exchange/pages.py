@@ -32,9 +32,13 @@ class PageTable:
         self.resident: PageTable | None = None
         """The prompt's block IDs in the rank's GPU cache, from which GPU-to-GPU transfers read."""
         self.is_scattered = False
-        """Whether some block's layers are stored under different block IDs, which rules out GPU-to-GPU transfers."""
+        """Whether the prefill rank's layers use different block IDs for the same tokens, which rules out GPU-to-GPU transfers."""
         self.end_token = 0
-        """How many leading tokens are computed. Decode ranks with a different KV sharding can fetch them during the prefill."""
+        """The number of prompt tokens whose KV the prefill has computed so far.
+
+        A decode rank that shards KV differently requests it by token range, and can be served up to here while the prefill still
+        runs.
+        """
         self._other_groups: tuple[tuple[int, ...], ...] = ()
 
     @property
@@ -46,7 +50,10 @@ class PageTable:
         return PageState.UNKNOWN not in self._states and PageState.COMPUTING not in self._states
 
     def update(self, pages: Pages) -> None:
-        """Apply a rank's report of block states. Raises ProtocolError if its range or block count is invalid."""
+        """Record a prefill rank's report of whether and where a range of a prompt's KV blocks can be read.
+
+        Raises ProtocolError if the range exceeds the prompt, or the report has the wrong number of block IDs.
+        """
         first = pages.first
         end = pages.first + pages.count
         if end > len(self._states) or len(pages.blocks) != pages.count * (pages.state in _ADDRESSED):
@@ -108,7 +115,10 @@ class PageTable:
         return self._states.count(PageState.READY, first, end) == end - first
 
     def count_promised(self, low: int, high: int) -> int:
-        """Return how many leading tokens of [low, high) have KV that is available, or will be without another prefill step."""
+        """Return how many consecutive prompt tokens, from index ``low`` up to ``high``, need no further prefill step.
+
+        Their KV is either ready to send or about to be.
+        """
         unknown = self._states.find(
             PageState.UNKNOWN, min(low // self.block_tokens, len(self._states) - 1), -(-high // self.block_tokens)
         )
@@ -123,7 +133,10 @@ class PageTable:
         return max(0, (first + len(states) - num_left) * self.block_tokens - low)
 
     def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
-        """Return the ranges of whole blocks within ``token_runs`` in which the prefill rank has yet to report some block."""
+        """Convert token ranges to ranges of whole blocks, and return those with a block that is not announced yet.
+
+        The prefill rank announces a block by telling the sidecar its state, such as being computed or ready to send.
+        """
         runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
         return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 
@@ -131,7 +144,11 @@ class PageTable:
         self._served += token_runs
 
     def take_drained(self, num_readers: int, in_use: Sequence[Run]) -> list[int]:
-        """Release the staged block ranges that all ``num_readers`` decode ranks have received, and return where each starts."""
+        """Release the host staging copies of block ranges that all ``num_readers`` decode ranks have received.
+
+        Ranges that overlap ``in_use`` are kept, because transfers still need them. Returns the index of each released range's
+        first block.
+        """
         drained = []
         size = self.block_tokens
         for first, end in self._leases.items():

@@ -1,9 +1,8 @@
-"""Decides how many of a prompt's blocks to announce as available to a decode rank that stages its KV. Pure (no I/O).
+"""Decides how many of a prompt's blocks to announce to a decode rank that receives KV through host memory.
 
-The decode rank asks for all announced blocks in one request. That request is served in order, and its last part is copied to the
-GPU only once all of it has arrived. Finished blocks would thus wait for blocks whose kernels are still running, so the finished
-ones are announced first. The others are announced as soon as the decode rank has requested the finished ones, which still leaves
-time for its second request to arrive before they are computed.
+The decode rank fetches all announced blocks in one request. If that included blocks that are still being computed, they would
+delay the copy of finished blocks to its GPU. The finished blocks are therefore announced first. The rest are announced as soon as
+the finished ones are requested, so that the second request can still arrive before they are computed. Pure (no I/O).
 """
 
 from __future__ import annotations

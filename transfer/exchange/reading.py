@@ -1,8 +1,10 @@
-"""Checks that a decode rank's request fits a prefill rank's KV, and locates the requested tokens in it. Pure (no I/O).
+"""Validates a decode rank's request for KV, and finds the requested tokens in the prefill rank's blocks. Pure (no I/O).
 
-The two ranks order their blocks differently. The prefill rank lists one KV cache group after another. The decode rank lists the
-cached blocks of all groups first and the missing ones after them, so that it can request one contiguous token range. A *run* is a
-[first, end) range.
+Token positions need translating, because the two ranks order their blocks differently. The prefill rank lists one KV cache group
+after another. The decode rank lists the blocks that it already has first, so that the missing blocks of all groups form one range
+that it can request.
+
+In this module, a *run* is a half-open range [first, end).
 """
 
 from __future__ import annotations
@@ -25,13 +27,16 @@ Run = tuple[int, int]
 
 
 class Reading(Struct, frozen=True):
-    """The tokens of a prompt that a decode rank has not cached, and therefore requests.
+    """Says which tokens of a prefill rank's KV a decode rank needs, and which it has already cached.
+
+    Token positions count along a rank's list of blocks, and the two lists are ordered differently. The prefill rank lists one KV
+    cache group after another. The decode rank lists all cached blocks first, and then the missing ones.
 
     Attributes:
-        first: The first missing token, in the decode rank's numbering.
-        missing: For each KV cache group, the [first, end) range of the prefill rank's tokens that the decode rank lacks. The last
-            range may extend past the prompt, because the unused end of the decode rank's last block must be written too.
-        cached: The ranges of the prefill rank's tokens that the decode rank already has.
+        first: The position of the first missing token in the decode rank's list.
+        missing: For each KV cache group, the [first, end) range of missing tokens in the prefill rank's list. The last range may
+            extend past the prompt, because the decode rank's last block must be written in full.
+        cached: The ranges in the prefill rank's list that the decode rank already has.
     """
 
     first: int

@@ -39,7 +39,7 @@ class SendState(IntEnum):
     WAITING = auto()
     """The request waits for the prefill rank to announce that the prompt's prefill has started."""
     MATCHED = auto()
-    """The prompt's prefill has started, and the request waits for its blocks to become readable."""
+    """The prefill has started, and the decode rank's request for its KV waits until the blocks can be read."""
     STAGING = auto()
     PUSHING = auto()
     ABORTING = auto()
@@ -78,7 +78,10 @@ class Cancelled(Struct, frozen=True):
 
 
 class PushEnded(Struct, frozen=True):
-    """An outgoing transfer has ended, and no longer reads its source blocks. It has no report if it never started."""
+    """Signals that an outgoing transfer has ended, and no longer reads its source blocks.
+
+    ``report`` has the transfer's statistics, or is None if it never started.
+    """
 
     call: int
     report: HandoffReport | None

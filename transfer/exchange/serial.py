@@ -1,4 +1,4 @@
-"""Runs a state machine's steps one at a time, on the threads that bring its events."""
+"""Runs a state machine's event handlers one at a time, on the calling threads instead of a dedicated thread."""
 
 from __future__ import annotations
 

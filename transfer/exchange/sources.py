@@ -20,10 +20,12 @@ __all__ = ["Source", "choose_resident", "choose_source"]
 
 
 class Source(Struct, frozen=True):
-    """Where to read the next part of the KV that a decode rank has requested.
+    """Where the prefill sidecar can read the next part of the KV that a decode rank has requested.
 
-    ``runs`` has the ranges of the prompt's blocks, ``state`` says which memory holds them, and ``end`` is the token at which the
-    part ends.
+    Attributes:
+        state: Whether the blocks are ready, and whether they are in host or GPU memory.
+        runs: The ranges of the prompt's blocks to read.
+        end: The token index at which this part ends.
     """
 
     state: PageState
@@ -34,13 +36,17 @@ class Source(Struct, frozen=True):
 def choose_source(
     pages: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int, max_staged: int, uses_device: bool
 ) -> Source | None:
-    """Choose the blocks to send next: as many as possible, from token ``cursor`` on, that are in the same kind of memory.
+    """Choose the blocks to send next: as many consecutive ones as possible that are in the same kind of memory.
 
-    Return None if no block is readable yet. ``cursor`` is relative to the start of the request, and ``shift`` is the token offset
-    of that start in the decode rank's block table.
+    Return None if no block is readable yet.
 
-    ``max_staged`` limits the blocks that are copied from the GPU to host memory at once. Raises ConfigError if that is too few to
-    fill one block of the decode rank.
+    Args:
+        shift: The token offset in the decode rank's block table at which the requested range starts.
+        cursor: The next token to send, counted from the start of the requested range.
+        max_staged: The maximum number of blocks to copy from the GPU to host memory at once.
+
+    Raises:
+        ConfigError: ``max_staged`` blocks are too few to fill one of the decode rank's blocks, which may be larger.
     """
     ours = pages.block_tokens
     theirs = ticket.layout.block_tokens
@@ -82,10 +88,12 @@ def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift
 def choose_any_resident(
     resident: PageTable, reading: Reading, ticket: Ticket, shift: int, unsent: Sequence[Run]
 ) -> tuple[int, Source] | None:
-    """Return the first part of the ``unsent`` tokens that is ready in the GPU cache, with the token at which it starts.
+    """Find the first blocks in the ``unsent`` token ranges that are ready to be sent straight from GPU memory.
 
-    Each KV cache group is searched separately, because a sliding-window or recurrent-state group is computed last, and would
-    otherwise hold up the groups that are listed after it.
+    Return the index of their first token and the blocks, or None if none are ready.
+
+    Each KV cache group is searched separately. Sliding windows and recurrent states are computed last, and must not delay the
+    other groups.
     """
     group_starts = list(accumulate([high - low for low, high in reading.missing], initial=reading.first - shift))
     size = resident.block_tokens
@@ -111,7 +119,11 @@ def remove_run(runs: Iterable[Run], first: int, end: int) -> list[Run]:
 
 
 def _cut_source(state: PageState, runs: list[Run], first: int, num_blocks: int, block_tokens: int, ticket: Ticket) -> Source:
-    """Describe ``num_blocks`` source blocks from ``first`` on, shortened to end at a block boundary of the receiver."""
+    """Describe the part of a prompt's KV to send next: at most ``num_blocks`` blocks, starting at block ``first``.
+
+    The receiver may have a different block size, so the part is shortened to end on one of the receiver's block boundaries, or at
+    the last requested token.
+    """
     end = (first + num_blocks) * block_tokens
     theirs = ticket.layout.block_tokens
     end = ticket.grant.tokens if end >= ticket.grant.tokens else end // theirs * theirs

@@ -35,10 +35,12 @@ class Tally(Struct):
 
 
 def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, max_seconds: float = 1e12) -> HandoffReport:
-    """Combine the reports of several transfers into one.
+    """Combine the reports of a hand-off's transfers into one.
 
-    ``num_tokens``, unless it is 0, replaces the reported token count, which includes padding. ``detail`` is appended to the last
-    report's explanatory text.
+    Args:
+        num_tokens: The token count without padding, or 0 to keep the last report's padded count.
+        detail: A note to append to that of the last report.
+        max_seconds: The upper limit on the summed transfer time.
     """
     last = reports[-1]
     if len(reports) == 1 and not detail and num_tokens in (0, last.tokens):

@@ -17,7 +17,7 @@ class Ticker:
         self._subscribers: list[Callable[[], bool]] = []
 
     def subscribe(self, tick: Callable[[], bool]) -> None:
-        """Call ``tick`` until it returns False."""
+        """Call ``tick`` periodically on the event loop, until it returns False."""
         if not self._subscribers:
             asyncio.get_running_loop().call_later(_TICK_SECONDS, self._tick)
         self._subscribers.append(tick)

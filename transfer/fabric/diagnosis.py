@@ -13,7 +13,7 @@ __all__ = ["Cause", "Counts", "Diagnosis", "Signal", "classify"]
 
 
 class Signal(Enum):
-    """A driver-independent counter. The values are metric labels."""
+    """A network health counter, under a name that is the same for all NIC drivers. The enum values are used as metric labels."""
 
     SENT_PACKETS = "sent_packets"
     RECEIVED_PACKETS = "received_packets"

@@ -45,15 +45,17 @@ class _Writer(Struct):
 
 
 class Arrivals:
-    """The pages and checksums that have arrived for one grant, which is a permission to write some of the receiver's blocks.
+    """Tracks which KV pages and checksums of one incoming transfer have arrived.
 
-    In all methods, ``source`` is the sending rank's layout, or None if that rank has the same layers and heads as the receiver.
+    In all methods, ``source`` is the sending rank's KV layout, or None if that rank has the same layers and heads as the
+    receiver.
 
     Args:
-        own: The result of ``find_overlap(layout)``, which a caller can pass to save recomputing it.
+        grant: The senders' permission to write the transfer's destination blocks.
+        own: The layers and heads that the receiver holds. They are computed from its ``layout`` if omitted.
 
     Attributes:
-        num_missing: The number of rows (one head of one token in one layer) plus required checksums that have not arrived.
+        num_missing: The number of rows and required checksums still to arrive. A row is one head of one token in one layer.
     """
 
     def __init__(self, layout: Layout, grant: Grant, own: Overlap | None = None) -> None:
@@ -150,7 +152,7 @@ class Arrivals:
         return True
 
     def list_unverified(self) -> list[Layout | None]:
-        """Return the layouts of the senders whose checksums have not been compared with the received pages."""
+        """Return the sending ranks whose checksums have yet to be verified. Each rank is identified by its KV layout."""
         return [writer.source for writer in self._writers.values() if writer.checked and not writer.is_verified]
 
     def verify(self, checksums: Sequence[int], source: Layout | None) -> None:
@@ -200,10 +202,10 @@ class Arrivals:
 
 
 def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
-    """Put a sender's checksum messages back into block order, and return the checksums that now follow without a gap.
+    """Accept one message of block checksums, ``placed``, and return the checksums that are now available in block order.
 
-    Checksums that arrive before those of earlier blocks are buffered. Raises ProtocolError if ``placed`` covers blocks that were
-    not selected for verification.
+    Messages can arrive out of order, so checksums are buffered until those of all earlier blocks have arrived. Raises
+    ProtocolError if the message covers blocks that this transfer does not verify.
     """
     checked = writer.checked
     num_received = len(writer.checksums)

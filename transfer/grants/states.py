@@ -38,7 +38,7 @@ class GrantState(Enum):
 
 
 class GrantEvent(Enum):
-    """Input to the grant state machine."""
+    """An event that can change the state of a grant, which is a sender's permission to write KV to reserved blocks."""
 
     PART_ARRIVED = auto()
     """Some of the transfer's KV pages or checksums have arrived at the receiver, and more are expected."""
@@ -74,7 +74,7 @@ TRANSITIONS: dict[tuple[GrantState, GrantEvent], GrantState] = {
     (_G.GRANTED, GrantEvent.PEER_FAILED): _G.REVOKING,
     (_G.GRANTED, GrantEvent.REVOKED): _G.REVOKING,
     (_G.COMPLETING, GrantEvent.PROTOCOL_ERROR): _G.REVOKING,
-    # Once all pages have arrived, a failure of the sending peer no longer affects the grant.
+    # Once all KV pages have arrived, the transfer can complete even if the sender fails.
     (_G.COMPLETING, GrantEvent.PEER_FAILED): _G.COMPLETING,
     (_G.COMPLETING, GrantEvent.REVOKED): _G.REVOKING,
     (_G.COMPLETING, GrantEvent.QUIESCED): _G.CHECKING,
@@ -105,9 +105,10 @@ class OpenWindow:
 
 @dataclass(frozen=True, slots=True)
 class CloseWindow:
-    """Command to reject senders' further writes to the blocks of ``grant``. It is issued once per :class:`OpenWindow`.
+    """Command to stop accepting writes under ``grant``, a sender's permission to write to a set of KV blocks.
 
-    The code that executes it must call ``GrantTable.quiet`` once no write to those blocks is in progress.
+    It is issued once for each :class:`OpenWindow`, the command that enabled those writes. The code that executes it must call
+    ``GrantTable.quiet`` when all writes in progress have ended.
     """
 
     grant: Grant
@@ -115,10 +116,14 @@ class CloseWindow:
 
 @dataclass(frozen=True, slots=True)
 class CheckPages:
-    """Command to checksum the received pages and pass the result to ``GrantTable.checked``. Issued at most once per writer.
+    """A command to checksum the KV received from one sending rank, and to pass the result to ``GrantTable.checked``.
 
-    The grant may end and its blocks may be freed during the computation. This is safe because the blocks are only read.
-    ``source`` is the writer's layout if its shard differs from the receiver's.
+    It is issued at most once per sender and transfer. The transfer may end and its blocks may be freed during the computation.
+    This is safe because the blocks are only read.
+
+    Attributes:
+        grant: The sender's permission to write, which lists the blocks.
+        source: The sender's KV layout, if its shard differs from the receiver's.
     """
 
     grant: Grant
@@ -127,16 +132,20 @@ class CheckPages:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """Notification that the decode side may use the grant's blocks: all pages have arrived, are verified and cannot change."""
+    """Notification that an incoming KV transfer is complete, so the decode side may use its blocks.
+
+    All pages have arrived, are verified and can no longer change.
+    """
 
     grant: Grant
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Notification that the grant has failed, or that the decode side did not take over its blocks in time.
+    """Reports that an incoming KV transfer has failed, or that the decode side did not claim the received blocks in time.
 
-    It is issued at most once per grant, and never after the decode side has taken the blocks.
+    ``grant`` is the sender's permission to write those blocks, and identifies the transfer. This is reported at most once per
+    transfer, and never after the blocks have been claimed.
     """
 
     grant: Grant
@@ -145,9 +154,10 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class FreeBlocks:
-    """Command to free the blocks of a failed grant, which ``owner`` holds and which no write can still reach.
+    """Command to free the destination blocks of a failed incoming transfer, now that no write can reach them.
 
-    It is issued at most once per grant, and never after the decode side has taken the blocks.
+    ``owner`` is the ID under which the blocks were allocated. The command is issued at most once per transfer, and never after
+    the decode worker has taken over the blocks.
     """
 
     owner: OwnerId

@@ -1,13 +1,20 @@
-"""Track the grants that a sidecar has issued. Pure module: ``now`` is an argument, and effects are returned as commands.
+"""Tracks a sidecar's *grants*, each of which lets a peer write one request's KV to certain blocks.
 
-The transport checks each write against the grant's *window*, the bytes it may modify, and then reports it to this table. A grant
-moves through these states according to :data:`TRANSITIONS`:
+This module does no I/O. The caller passes in the time, and carries out the commands that are returned.
 
-- GRANTED: the window is open.
+The transport checks each write against the grant's *window*, the bytes that the peer may modify, and then reports it to this
+table. A grant moves through these states according to :data:`TRANSITIONS`:
+
+- GRANTED: the peer may write.
+
 - COMPLETING: all pages and required checksums have arrived, and the window is closing.
+
 - CHECKING: no more writes can arrive, and the pages are being verified.
-- COMPLETE: the pages match the writer's checksums and can be adopted.
-- REVOKING: the grant failed, but a write may be in progress. Its blocks stay held until the window quiesces (invariant I1).
+
+- COMPLETE: the pages match the writer's checksums, and the engine may use them.
+
+- REVOKING: the transfer has failed. Its blocks are not reused until no write can reach them (design invariant I1).
+
 - GONE: the grant has been removed from the table.
 """
 
@@ -69,7 +76,7 @@ __all__ = [
 
 
 def writable(layout: Layout, grant: Grant) -> Extents:
-    """Return the byte ranges of the pool that a sender may write under ``grant``.
+    """Return the byte ranges of the receiver's pool that the sender of the incoming transfer ``grant`` may write.
 
     They include the tokens before a layer's sliding window, because an early prefill chunk may send tokens that the final window
     no longer covers. Raises ProtocolError if the receiver has cached all tokens, so that there is nothing to write.
@@ -79,7 +86,7 @@ def writable(layout: Layout, grant: Grant) -> Extents:
 
 
 def find_writable_planes(layout: Layout, grant: Grant) -> Planes:
-    """Return the byte ranges of the pool that a sender may write under ``grant``.
+    """Return the pool's byte ranges that ``grant``, a sender's permission to write one transfer's blocks, covers.
 
     The result is compact: one list of ranges, and the base offsets (such as one per layer) at which that list repeats.
     """
@@ -96,18 +103,19 @@ class _Entry(Struct):
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
-    writable: int  # A bit mask, indexed by block ID, of the pool's blocks that senders may write under this grant.
+    writable: int  # A bit mask, indexed by block ID, of the blocks that this transfer's senders may write.
     state: GrantState = GrantState.GRANTED
 
 
 class GrantTable:
-    """State machine for all live grants of one pool.
+    """The state machine for one pool's grants. A grant lets peers write a request's KV into blocks reserved for it.
 
-    Unless documented otherwise, methods raise StaleGrantError if the grant is unknown, has ended or has a different epoch, and
-    InternalError for an invalid transition. An error leaves the table unchanged. ``now`` and deadlines are seconds on the same
-    monotonic clock.
+    Unless documented otherwise, methods raise StaleGrantError if the grant is unknown, has ended or was reissued under another
+    ``epoch`` number, and InternalError for an invalid transition. An error leaves the table unchanged. ``now`` and deadlines are
+    seconds on the same monotonic clock.
 
-    Several ranks can fill one grant. ``source`` is the writer's layout, and may be omitted if it holds this pool's shard.
+    Several ranks can write under one grant, so methods identify the writer by its KV layout, ``source``. It may be omitted if the
+    writer has the same shard of the KV as this pool.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -121,10 +129,12 @@ class GrantTable:
         return len(self._entries)
 
     def open(self, grant: Grant, owner: OwnerId, deadline: float) -> tuple[Command, ...]:
-        """Open ``grant``, whose blocks are held by ``owner``. A grant with nothing to transfer completes immediately.
+        """Start tracking ``grant``, a peer's permission to write KV blocks, and return the commands that the caller must run.
+
+        ``owner`` is the holder of the blocks, such as a request. A grant with nothing to transfer completes immediately.
 
         Raises:
-            InternalError: The ID is in use, the blocks do not match the token count, or another grant can write to them.
+            InternalError: The grant's ID is in use, its blocks do not match its token count, or another grant can write to them.
         """
         uncached = to_mask(grant.blocks[grant.cached_tokens // self._layout.block_tokens :], self._layout.blocks)
         blocks = uncached if uncached and grant.cached_tokens < grant.tokens else 0
@@ -140,11 +150,11 @@ class GrantTable:
         return (Completed(grant),)
 
     def state(self, grant: GrantId, epoch: Epoch) -> GrantState:
-        """Return the state of a live grant."""
+        """Return the state of a grant (a peer's permission to write given blocks) that has not ended yet."""
         return self._find(grant, epoch).state
 
     def is_untouched(self, grant: GrantId, epoch: Epoch) -> bool:
-        """Return whether the grant is open and has received no pages yet."""
+        """Return whether the incoming transfer ``grant`` is still waiting for its first KV page."""
         entry = self._find(grant, epoch)
         return entry.state is GrantState.GRANTED and not entry.arrivals.has_pages
 
@@ -153,10 +163,10 @@ class GrantTable:
         return self._find(grant, epoch).arrivals.count_leading_layers()
 
     def find_usable_end(self, grant: GrantId) -> int:
-        """Return the token index up to which the receiver may already copy KV out of an unfinished, unverified transfer.
+        """Return how many leading tokens of the unfinished incoming transfer ``grant`` the receiver may already copy out.
 
-        The result is 0 if it may copy nothing. That is always so under full verification, which hashes every block at the end of
-        the transfer. A page could change between an early copy and that check, so the check would not vouch for the copied bytes.
+        The result is always 0 if every block's checksum is to be verified. That check runs when the transfer ends, and a page
+        could change after an early copy, so the check would not cover the copied bytes.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED or entry.grant.checksum_every == 1:
@@ -165,9 +175,10 @@ class GrantTable:
         return end_token if entry.grant.cached_tokens < end_token < entry.grant.tokens else 0
 
     def find_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Return the grant with this ID, and how many leading layers have arrived from the sender with layout ``source``.
+        """Return an incoming transfer's destination blocks (its grant), and how many leading layers a sender has delivered.
 
-        The receiver uses this to start checksumming early. Return None if the grant is not open or has nothing to checksum yet.
+        The receiver uses this to start checksumming early. ``source`` identifies the sender by its KV layout. The result is None
+        if the blocks no longer accept writes, or if there is nothing to checksum yet.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
@@ -176,10 +187,12 @@ class GrantTable:
         return (entry.grant, num_layers) if num_layers else None
 
     def find_token_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Return the grant with this ID, and the token index up to which all layers have arrived from one sender.
+        """Report how far an incoming transfer has progressed, so that the receiver can start checksumming early.
 
-        ``source`` is that sender's layout. The receiver uses the result to start checksumming early. Return None if the grant is
-        not open or has nothing to checksum yet.
+        ``grant`` identifies the senders' permission to write the destination blocks, and ``source`` is one sender's KV layout.
+
+        Return that permission and the token index up to which all layers have arrived from that sender. Return None if the
+        permission is not active or there is nothing to checksum yet.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
@@ -192,8 +205,8 @@ class GrantTable:
     ) -> tuple[Command, ...]:
         """Record that a sender has written ``nbytes`` bytes, which hold the layers and tokens in ``span``.
 
-        The grant fails if the write is unexpected, a duplicate, of the wrong size or past the deadline. Writes for a grant that
-        has ended are ignored.
+        ``grant`` identifies the sender's permission to write the blocks. If that has already ended, the write is ignored. The
+        transfer fails if the write is unexpected, a duplicate, of the wrong size or past the deadline.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
@@ -215,11 +228,11 @@ class GrantTable:
         now: float,
         source: Layout | None = None,
     ) -> tuple[Command, ...]:
-        """Record a message with a sender's checksums of the blocks that it writes under ``grant``.
+        """Record a sender's checksums of its KV blocks. ``grant`` identifies its permission to write those blocks here.
 
-        If ``checksums`` is None, the sender does not support checksums, and its pages are not verified. The grant fails if the
-        message has more checksums than are outstanding. Duplicate messages are ignored, because a sender resends them after a
-        connection failure. Messages for a grant that has ended are also ignored.
+        If ``checksums`` is None, the sender does not support checksums, and its pages are not verified. The transfer fails if
+        more checksums arrive than expected. Duplicate messages are ignored, because a sender resends them after a connection
+        failure. Messages for a transfer that has ended are also ignored.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
@@ -233,7 +246,10 @@ class GrantTable:
         return self._advance(entry) if is_new else ()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> tuple[Command, ...]:
-        """Record that new writes to a grant's blocks are rejected and none is in progress, as :class:`CloseWindow` requested."""
+        """Record that a peer can no longer write to the blocks of an incoming transfer, ``grant``, and return what to do next.
+
+        Call this once the transport has carried out :class:`CloseWindow`, so that it rejects new writes and has none in progress.
+        """
         entry = self._find(grant, epoch)
         self._transition(entry, GrantEvent.QUIESCED)
         if entry.state is GrantState.GONE:
@@ -244,9 +260,9 @@ class GrantTable:
     def checked(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int], source: Layout | None = None
     ) -> tuple[Command, ...]:
-        """Compare the checksums that the receiver has computed with the sender's, and fail the grant if they differ.
+        """Fail the incoming transfer ``grant`` if the ``checksums`` of its received pages differ from the sender's.
 
-        Do nothing if the grant has already ended.
+        Do nothing if the transfer has already ended.
         """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch:
@@ -260,23 +276,26 @@ class GrantTable:
         return () if entry.arrivals.list_unverified() else self._complete(entry)
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
-        """Record that the writer aborted or disconnected. Late and duplicate reports are ignored."""
+        """Record that the sender of the incoming transfer ``grant`` aborted or disconnected.
+
+        Late and duplicate reports are ignored.
+        """
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch:
             return ()
         return self._end(entry, GrantEvent.PEER_FAILED, error)
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
-        """Revoke the grant and fail it with ``error``."""
+        """Withdraw a peer's permission to write KV blocks (``grant``), and fail its transfer with ``error``."""
         return self._end(self._find(grant, epoch), GrantEvent.REVOKED, error)
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[Grant, OwnerId]:
-        """Hand the blocks of a finished, verified transfer over to the decode side, and stop tracking its grant.
+        """Hand the blocks of a finished, verified incoming transfer over for decoding, and stop tracking the transfer.
 
-        Return the grant and the ID of the owner that holds those blocks.
+        Return the transfer's grant, which let the sender write those blocks, and the ID under which the block pool reserves them.
 
         Raises:
-            InternalError: The grant is not complete yet.
+            InternalError: The transfer is not complete yet.
         """
         entry = self._find(grant, epoch)
         if entry.state is GrantState.REVOKING:
@@ -285,7 +304,7 @@ class GrantTable:
         return entry.grant, entry.owner
 
     def expire(self, now: float) -> tuple[Command, ...]:
-        """Revoke every grant whose deadline is at or before ``now``."""
+        """Revoke every grant (a sender's permission to write to KV blocks) whose deadline is at or before ``now``."""
         commands: tuple[Command, ...] = ()
         while self._deadlines and (self._deadlines[0][0] <= now or not self._is_live(self._deadlines[0])):
             deadline = heapq.heappop(self._deadlines)
@@ -295,7 +314,7 @@ class GrantTable:
         return commands
 
     def next_deadline(self) -> float | None:
-        """Return the earliest time at which a grant may expire, or None if no deadline is pending."""
+        """Return the earliest time at which a peer's permission to write blocks (a grant) may expire, or None if none can."""
         return self._deadlines[0][0] if self._deadlines else None
 
     def check_invariants(self) -> None:
@@ -324,7 +343,10 @@ class GrantTable:
         return entry
 
     def _advance(self, entry: _Entry) -> tuple[Command, ...]:
-        """Update a grant's state after pages or checksums arrive. Once all have, return the command that blocks new writes."""
+        """Update an incoming transfer's state after KV pages or checksums have arrived.
+
+        Once nothing is missing, return the command that ends the sender's write access.
+        """
         if entry.arrivals.num_missing:
             self._transition(entry, GrantEvent.PART_ARRIVED)
             return ()
@@ -360,7 +382,10 @@ class GrantTable:
         return ""
 
     def _transition(self, entry: _Entry, event: GrantEvent) -> None:
-        """Apply ``event``. An invalid transition raises InternalError and changes nothing."""
+        """Advance the state machine of a grant, which is a peer's permission to write blocks.
+
+        Raises InternalError, and changes nothing, if ``event`` is invalid in the current state.
+        """
         target = TRANSITIONS.get((entry.state, event))
         if target is None:
             raise InternalError(f"grant {entry.grant.grant} cannot handle event {event.name} in state {entry.state.name}")
@@ -371,7 +396,10 @@ class GrantTable:
             self._compact_deadlines()
 
     def _end(self, entry: _Entry, event: GrantEvent, error: KvferryError) -> tuple[Command, ...]:
-        """Apply a failure event, possibly to a grant that has already failed, and return the resulting commands."""
+        """Fail a grant (a peer's permission to write blocks), and return the clean-up commands for the caller to run.
+
+        The grant may already have failed. Its error is reported only the first time.
+        """
         before = entry.state
         self._transition(entry, event)
         commands: tuple[Command, ...] = ()
@@ -384,12 +412,15 @@ class GrantTable:
         return commands
 
     def _is_live(self, deadline: tuple[float, GrantId]) -> bool:
-        """Return whether a deadline heap item belongs to an active grant. Items of ended grants are removed lazily."""
+        """Return whether an entry of the deadline heap still applies to an active incoming transfer.
+
+        The entries of ended transfers stay in the heap and are removed lazily.
+        """
         entry = self._entries.get(deadline[1])
         return entry is not None and entry.deadline == deadline[0] and entry.state is not GrantState.REVOKING
 
     def _compact_deadlines(self) -> None:
-        """Drop stale heap items so that the heap size stays proportional to the number of live grants."""
+        """Drop outdated deadlines from the heap, so that its size stays proportional to the number of incoming transfers."""
         if len(self._deadlines) > 2 * len(self._entries) + _DEADLINE_SLACK:
             self._deadlines = [item for item in self._deadlines if self._is_live(item)]
             heapq.heapify(self._deadlines)

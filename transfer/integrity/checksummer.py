@@ -56,14 +56,14 @@ class Checks(Protocol):
     """Interface for asynchronous checksum computation, used by both the sender and the receiver of a hand-off."""
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
-        """Start computing the checksums that ``grant`` requires.
+        """Start computing the checksums of a hand-off's KV blocks.
 
         Args:
-            blocks: Local blocks that hold the grant's tokens, in token order.
-            target: Layout of the receiver's pool.
-            grant: Selects the blocks to checksum.
-            told: Receives the checksums. It is never called synchronously, or after :meth:`close`.
-            pool: Overrides the layout of the local pool.
+            blocks: The local blocks that hold the KV, in token order.
+            target: The layout of the receiver's pool.
+            grant: The receiver's permission for the transfer, which also says which blocks need a checksum.
+            told: The callback that receives the checksums. It is never called synchronously, or after :meth:`close`.
+            pool: The layout of ``blocks``, if it is not that of the local pool.
         """
 
     def close(self) -> None:
@@ -71,10 +71,14 @@ class Checks(Protocol):
 
 
 class Checksummer:
-    """Thread-safe implementation of :class:`Checks` for one pool.
+    """Computes checksums of one pool's KV blocks in the background, so that transfers can be verified. Thread-safe.
 
-    The pool has ``layout`` and starts at offset 0 of ``region``; the caller keeps ownership of ``regions``. One worker thread,
-    started on first use, has about the same throughput as a copy thread.
+    Its worker thread starts on first use, and hashes about as fast as one thread can copy memory.
+
+    Args:
+        layout: The pool's KV layout.
+        regions: The registered memory regions. The caller remains responsible for closing them.
+        region: The ID of the memory region that holds the pool, from offset 0 on.
     """
 
     def __init__(self, layout: Layout, regions: Regions, region: int) -> None:
@@ -168,8 +172,8 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        # Describes the tokens and blocks to checksum. If leading tokens are hashed early, advance_tokens() removes them from this
-        # range so that they are not hashed twice.
+        # The transfer's token range and destination blocks. When advance_tokens() starts hashing the leading tokens, it removes
+        # them from this range so that they are not hashed twice.
         self._grant = grant
         # One hasher for each range of tokens whose hashing has started before the rest of the prompt was ready.
         self._parts: list[native.Hasher] = []
@@ -245,7 +249,7 @@ class RunningChecksums:
             self._checks._start_hashing(self._hasher, num_steps, self._num_steps)
 
     def _count_bytes(self, grant: Grant) -> int:
-        """Return an upper bound on the bytes that the checksums of ``grant`` cover."""
+        """Return an upper bound on the number of bytes to checksum for the incoming transfer ``grant``."""
         num_tokens = len(checked_blocks(self._target, grant)) * self._target.block_tokens
         return min(num_tokens, grant.tokens - grant.cached_tokens) * self._token_bytes
 
@@ -264,11 +268,11 @@ class RunningChecksums:
 
 
 class _Geometry(NamedTuple):
-    """The layers and bytes that checksums cover in a transfer between two layouts.
+    """The layers and bytes to checksum in a transfer, given the local layout ``pool`` and the receiver's ``target``.
 
-    ``num_steps`` is the number of layers if they can be hashed one after another, and otherwise 1.
-
-    ``pattern`` has the byte ranges to hash within a block, or is None if they differ between blocks.
+    Attributes:
+        num_steps: The number of hashing passes: one per layer, or 1 if the layers cannot be hashed separately.
+        pattern: The byte ranges to hash within a block, or None if they differ between blocks.
     """
 
     pool: Layout

@@ -56,9 +56,9 @@ class Summed(NamedTuple):
 
 
 class PlacedChecksums(tuple[int, ...]):  # noqa: SLOT001 - a tuple cannot have a slot for the attribute
-    """A sequence of block checksums with its position, so that the receiver can accept such sequences out of order.
+    """The checksums of some of a transfer's blocks, with their position, so that they can arrive out of order.
 
-    ``first_block`` is the index, in ``Grant.blocks``, of the block that the first checksum covers.
+    ``first_block`` is the index, among the transfer's destination blocks, of the block that the first checksum covers.
     """
 
     first_block: int
@@ -70,9 +70,10 @@ class PlacedChecksums(tuple[int, ...]):  # noqa: SLOT001 - a tuple cannot have a
 
 
 def checked_blocks(target: Layout, grant: Grant) -> range:
-    """Return the indices into ``grant.blocks`` of the blocks that need a checksum.
+    """Return which of a transfer's destination blocks need a checksum, as indices into ``grant.blocks``.
 
-    When sampling, the first index depends on the grant ID, so that all positions in a prompt are checked over time.
+    If only every Nth block is checked, the first index varies between transfers, so that all positions in a prompt are checked
+    over time.
     """
     interval = grant.checksum_every
     if not interval or grant.cached_tokens >= grant.tokens:
@@ -82,16 +83,16 @@ def checked_blocks(target: Layout, grant: Grant) -> range:
 
 
 def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    """Return the byte ranges of the local pool that the checksums of ``grant`` cover.
+    """Return the byte ranges of the local pool to checksum in order to verify one KV transfer.
 
     For a sliding-window layer, only the window at the end of the prompt is covered, because earlier tokens may not have been
     transferred. Raises the same errors as :func:`kvferry.transfer.plan.plan`.
 
     Args:
         pool: Layout of the local pool, on either the sender or the receiver.
-        blocks: Local blocks that hold the grant's tokens, in token order.
+        blocks: Local blocks that hold the transfer's tokens, in token order.
         target: Layout of the receiver's pool.
-        grant: Selects the blocks to checksum.
+        grant: The receiver's permission to write its blocks, which also says which blocks to checksum.
     """
     if not (chosen := find_whole_blocks(pool, blocks, target, grant)):
         return _plan_blocks(pool, blocks, target, grant)
@@ -136,9 +137,9 @@ def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
 
 
 def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    # Both ends hash bytes in the receiver's order, which is found below by planning a copy into a dummy pool with the receiver's
-    # layout. That pool needs one block per entry of grant.blocks. This can be more than the real pool has, because the list
-    # includes placeholders for blocks that were sent earlier.
+    # Both ends must hash the bytes in the receiver's memory order. To find that order, plan a copy into a dummy pool with the
+    # receiver's layout. Enlarge that pool if the list of destination blocks does not fit in it, which can happen because the list
+    # has placeholders for blocks that were sent earlier.
     if len(grant.blocks) > target.blocks:
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked = checked_blocks(target, grant)
@@ -170,10 +171,10 @@ def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _make_spaced_layout(target: Layout) -> Layout:
-    """Return a block-major copy of ``target`` with twice as many blocks, for planning checksums.
+    """Return a block-major variant of the layout ``target``, for finding the byte ranges that each block's checksum covers.
 
-    The caller uses only the even blocks, so that the byte ranges of neighbouring blocks, which need separate checksums, never
-    merge.
+    Adjacent byte ranges are normally merged, but each block needs its own checksum. The variant therefore has twice as many
+    blocks, and the caller uses only the even ones, which leaves gaps between them.
     """
     # Layout cannot express block-major order if layers differ in size. Keep the axis order in that case; the caller converts the
     # resulting byte offsets with _to_block_major().

@@ -23,8 +23,9 @@ class Coverage:
     """
 
     def __init__(self, layers: int) -> None:
-        # Adjacent layers in which the same tokens have been seen form a band, and share one entry of _intervals. Band i covers
-        # the layers from _band_starts[i] up to, but not including, _band_starts[i + 1].
+        # To track a transfer's progress cheaply, adjacent layers for which it has covered the same tokens are grouped into a
+        # band. Band i consists of the layers in range(_band_starts[i], _band_starts[i + 1]), and _intervals[i] holds its token
+        # ranges.
         self._band_starts = [0, layers]
         self._intervals: list[Bounds] = [()]
         self.cells = 0
@@ -35,7 +36,8 @@ class Coverage:
         end = span.first_token + span.tokens
         starts = self._band_starts
         stop = span.first_layer + span.layers
-        # Fast path: the new tokens cover all layers, and all layers share one list of token intervals, so only that list changes.
+        # Fast path: the new pages span all layers, and every layer has seen the same tokens so far, so one update covers them
+        # all.
         if starts == [span.first_layer, stop] and not _overlaps(self._intervals[0], first, end):
             self._intervals[0] = _insert_interval(self._intervals[0], first, end)
             self.cells += span.layers * span.tokens
@@ -61,12 +63,16 @@ class Coverage:
             raise ProtocolError(what, why="the earlier copy may already be in use")
 
     def whole_layers(self, first: int, end: int) -> int:
-        """Return the number of leading layers for which exactly the tokens [first, end) have been marked as seen."""
-        # Adjacent layers with equal token ranges are stored as one group, so only the first group has to be checked.
+        """Return how many consecutive layers, from the first on, the transfer has covered for exactly the tokens [first, end)."""
+        # Consecutive layers for which the same tokens have been seen share one entry of _intervals, so the first entry covers all
+        # the layers to count.
         return self._band_starts[1] if self._intervals[0] == (first, end) else 0
 
     def find_end(self, first: int) -> int:
-        """Return the token up to which every layer has been seen without a gap. ``first`` must be the transfer's first token."""
+        """Return the token position up to which the KV pages recorded so far cover every layer without a gap.
+
+        ``first`` must be the position of the transfer's first token.
+        """
         return min([bounds[1] if bounds and bounds[0] == first else first for bounds in self._intervals])
 
     def check_invariants(self) -> None:

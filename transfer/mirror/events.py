@@ -58,7 +58,7 @@ class EventReader:
         return self.page_tokens * self.tree.stride
 
     def clear(self, *, is_complete: bool) -> None:
-        """Drop all blocks from the mirror. ``is_complete`` means that the engine's own cache is known to be empty too."""
+        """Empty this copy of the engine's prefix cache index. Set ``is_complete`` if the engine's cache is known to be empty."""
         self.tree = BlockTree(_SINGLE_TOKEN_STRIDE if self.page_tokens == 1 else 1)
         self.is_complete = is_complete
         self._has_all_events = is_complete
@@ -135,9 +135,9 @@ class EventReader:
         return digest_salt(salt)
 
     def _seed_orphan(self, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
-        """A hook for newly cached blocks whose parent block is unknown, so that their prefix hashes cannot be chained from it.
+        """Return a substitute parent hash for newly cached blocks whose parent is unknown, or None to ignore those blocks.
 
-        A subclass can return a seed to use in place of the parent's hash. The default, None, leaves the blocks out of the mirror.
+        A block's prefix hash cannot be computed without its parent's. Subclasses may override this to track such blocks anyway.
         """
         return None
 

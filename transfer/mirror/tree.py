@@ -51,9 +51,10 @@ class Segment(msgspec.Struct, gc=False, eq=False):
 
 
 class BlockTree:
-    """The prefix tree of an engine's cached blocks.
+    """The prefix tree of an engine's cached blocks, which is reported to routers for cache-aware routing.
 
-    Routers get the hash of every ``stride``-th block of a prompt, as one :class:`Run` for each unbranched sequence of blocks.
+    Routers receive only the hash of every ``stride``-th block of a prompt. The hashes along each unbranched path of the tree are
+    sent together.
     """
 
     def __init__(self, stride: int = 1) -> None:
@@ -68,7 +69,8 @@ class BlockTree:
         self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
         # Blocks for which the engine has reported an eviction, but which stay because it seems to have another copy.
         self._survivors: set[int] = set()
-        # Evicted blocks in the middle of a segment. Finding them needs a scan of the tree, so they are removed in batches.
+        # Blocks that the engine has evicted but that are still in the tree. Only the two ends of each block sequence are indexed,
+        # and these lie in the middle. Finding them takes a scan, so they are removed in batches.
         self._unsettled: set[int] = set()
         self._changed: set[int] = set()
 
@@ -94,7 +96,10 @@ class BlockTree:
         return Run(hashes, segment.list_names()[0], segment.salt_digest, segment.stored_at)
 
     def find(self, name: int) -> tuple[Segment, int] | None:
-        """Return the segment that holds the block with engine hash ``name`` and the block's index in it, or None."""
+        """Find a block by the engine's hash of it, ``name``.
+
+        Return its tree node (a segment of consecutive blocks) and its index in that node, or None if it is not in the tree.
+        """
         if (last := self._by_last.get(name)) is not None:
             return last, len(last) - 1
         packed = name.to_bytes(HASH_BYTES, "little")
@@ -145,9 +150,10 @@ class BlockTree:
             start = end
 
     def remove(self, packed: bytes) -> None:
-        """Remove one copy of each block whose engine hash is in ``packed``.
+        """Remove the blocks that the engine has evicted. ``packed`` has their 64-bit engine hashes, concatenated.
 
-        Finding a block in the middle of a stored sequence takes a scan, so such blocks remain until :meth:`settle` is called.
+        A block that the engine has cached several times stays until each copy is removed. Finding a block in the middle of a
+        cached sequence takes a scan, so its removal is deferred until :meth:`settle` is called.
         """
         names = memoryview(packed).cast("Q")
         if not (self._num_copies or self._survivors):
@@ -176,9 +182,10 @@ class BlockTree:
         self.remove(array("Q", self._survivors).tobytes())
 
     def settle(self) -> None:
-        """Carry out the deferred removals of evicted blocks, in one scan of the whole tree.
+        """Remove the blocks that the engine has evicted from the middle of a cached sequence.
 
-        A removal is deferred if the block is not at an end of a stored sequence of blocks, because only the ends are indexed.
+        Only the first and last blocks of a sequence are indexed, so finding any other takes a scan of the whole tree. Such
+        removals are therefore collected, and done here together.
         """
         gone = self._unsettled
         if not gone:
@@ -196,7 +203,7 @@ class BlockTree:
             if self._by_first.get(segments[index].list_names()[0]) is segments[index]:
                 self._remove_from(segments[index], gone)
             else:
-                # An earlier removal in this loop has split this sequence of blocks, so its evicted blocks must be located again.
+                # An earlier removal in this loop has split this tree node, so search again for the evicted blocks that it held.
                 self._unsettled = gone
         self.settle()
 
@@ -222,18 +229,17 @@ class BlockTree:
         return end
 
     def _store_again(self, new: Segment) -> int:
-        """Handle newly reported blocks whose first block is already in the tree, and return how many leading ones are.
+        """Return how many leading blocks of the sequence ``new`` are already in the tree. Its first block must be.
 
-        The stored sequence that holds them is split after the last common block, so that the rest of ``new`` can branch off
-        there.
+        Also split the tree's matching sequence after the last common block, so that the rest of ``new`` can branch off there.
         """
         names = new.list_names()
         known = self._by_first[names[0]]
         num_common = len(known)
         if not new.names.startswith(known.names):
             num_common = sum(ours == theirs for ours, theirs in zip(known.list_names(), names, strict=False))
-        # The prefix hashes that routers use are chained from a block's parent. If the parent was unknown when these blocks were
-        # first stored, their stored hashes differ from the new ones and are replaced.
+        # Routers match prompts by block hashes, each of which depends on the previous block's hash. If the previous block was
+        # unknown when these blocks were first recorded, their hashes differ from the new ones, so replace them.
         if not new.hashes.startswith(known.hashes):
             self._unlink(known)
             self._link(new.cut(0, num_common, is_fork=True), known.cut(num_common, len(known)))
@@ -266,7 +272,10 @@ class BlockTree:
         self._link(new)
 
     def _remove_from(self, segment: Segment, gone: set[int]) -> None:
-        """Remove the blocks whose engine hashes are in ``gone`` from ``segment``, and delete their hashes from that set."""
+        """Remove evicted blocks from ``segment``, a sequence of consecutive blocks, splitting it where necessary.
+
+        ``gone`` has the engine's hashes of the evicted blocks. Those found here are deleted from that set.
+        """
         self._unlink(segment)
         names = list(segment.list_names())
         start = 0

@@ -103,7 +103,7 @@ if TYPE_CHECKING:
     from kvferry.transfer.native._core import Prompt as Prompt
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 
-    block_state: object  # kvstore/native_pool.pyi has the types of this submodule.
+    block_state: object  # A submodule of the C++ extension. Its type stubs are in kvstore/native_pool.pyi.
 else:
     _chosen, DETAIL = _select_implementation()
     Doorbell = _chosen.Doorbell

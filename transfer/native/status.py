@@ -9,14 +9,14 @@ __all__ = ["EndpointEvent", "EventKind", "Status", "TrafficNumber", "Verb"]
 
 
 class Status(IntEnum):
-    """The result of a batch, or the reason it was rejected."""
+    """The result of a batch of reads or writes of a peer's memory, or the reason why the batch was rejected."""
 
     OK = 0
     BUSY = 1  # The link's queue is full and nothing was submitted. Poll, then retry.
     OUT_OF_RANGE = 2
     NOT_REGISTERED = 3  # The region is unknown or being deregistered.
     OVERLAP = 4  # Two destination extents overlap.
-    STALE_WINDOW = 5  # The write names a permission (window) that is unknown or closed, or an outdated epoch of it.
+    STALE_WINDOW = 5  # The receiver's permission for this write (its window) is unknown, revoked or outdated.
     OUTSIDE_WINDOW = 6
     CANCELLED = 7
     DEADLINE = 8
@@ -33,7 +33,9 @@ class EventKind(IntEnum):
     # Write access to some byte ranges (a window) was revoked, and the last write in progress has now ended, so that memory can be
     # reused.
     QUIET = 2
-    PEER_LOST = 3  # A peer that wrote to this window (a set of writable byte ranges) has disconnected. The window stays open.
+    # A peer disconnected after writing to a window, a set of byte ranges that is open to remote writes. This does not revoke
+    # write access to those ranges.
+    PEER_LOST = 3
     NOTE = 4  # The initiator of ``link`` sent the control message in ``data``.
     LINK_ENDED = 5  # ``link`` ended with ``status``; ``data`` holds the reason as text.
 

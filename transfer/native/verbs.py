@@ -35,7 +35,7 @@ else:
             served_rails,
             try_pair,
         )
-    except ImportError:  # The core is missing or was built without the libibverbs headers.
+    except ImportError:  # kvferry's C++ extension is missing or was built without the libibverbs headers.
         VerbsLink = connect_pair = connect_verbs = post_writes = register_iova = serve_verbs = served_rails = try_pair = None
         end_served_rail = None
 

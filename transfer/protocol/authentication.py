@@ -71,9 +71,10 @@ class Cipher:
 def authenticate_client(
     sock: socket.socket, bundle: Bundle, roles: Collection[PeerRole], name: str, seconds: float, *, keeps_tls: bool = False
 ) -> Cipher | None:
-    """Require the client of an accepted socket to prove one of ``roles``, and introduce this server as ``name``.
+    """Authenticate the client of an accepted socket with TLS, and require it to have one of the permitted ``roles``.
 
-    If both ends set ``keeps_tls``, return the TLS session for further use. Otherwise the socket continues in plaintext.
+    The server identifies itself as ``name``. If both ends set ``keeps_tls``, return the TLS session to encrypt further traffic.
+    Otherwise return None, and the connection continues in plaintext.
 
     Raises:
         PermissionDeniedError: Either end rejected the other.
@@ -109,7 +110,9 @@ def authenticate_server(
     *,
     keeps_tls: bool = False,
 ) -> Cipher | None:
-    """Require the server to prove one of ``roles``. ``check_name`` raises if it is not the intended server.
+    """Authenticate the server with TLS. Its certificate must have one of ``roles``, such as sidecar or router.
+
+    The callback ``check_name`` gets the server's name, and must raise if that is not the intended server.
 
     Raises PermissionDeniedError if either end rejects the other, OSError on a disconnect or timeout, and ProtocolError if the
     server's response is malformed.
@@ -146,7 +149,10 @@ class _Session:
         return checked.load((yield from self._run(lambda: self._tls.read(_MAX_RECORD_BYTES))))
 
     def end(self, keeps_tls: bool) -> Steps[Cipher | None]:
-        """Return the TLS session if it is to be kept. Otherwise end it by exchanging close_notify with the peer."""
+        """Finish authentication, and return the TLS session if ``keeps_tls`` asks for later traffic to be encrypted too.
+
+        Otherwise exchange close_notify with the peer, so that the socket can continue in plaintext.
+        """
         if keeps_tls:
             return Cipher(self._tls, self._incoming, self._outgoing)
         yield from self._run(self._tls.unwrap)

@@ -52,7 +52,10 @@ Steps = Generator[Wait, None, T]
 
 
 def wait_for_frame(seconds: float) -> Wait:
-    """Return what a handshake generator yields to wait for the peer's next frame."""
+    """Return a request to wait up to ``seconds`` for the peer's next frame.
+
+    Handshakes are written as generators. They yield this before a read, so that their caller can decide how to wait.
+    """
     return Wait(time.monotonic() + seconds, HEAD_BYTES, lambda header: decode_head(header)[1])
 
 

@@ -108,9 +108,9 @@ class RegionKind(IntEnum):
     """How a same-host peer accesses a region. The values match the native API."""
 
     MEMFD = 0
-    """Map the descriptor, which is sealed against shrinking."""
+    """The peer maps the region's memfd with mmap. That is safe because the memfd is sealed against shrinking."""
     FILE = 1
-    """Read from the descriptor, because truncating the file would invalidate a mapping."""
+    """The region is a file that the peer reads through its descriptor. mmap is unsafe, because the file may be truncated."""
     PROCESS = 2
     """Read the owning process's memory at ``address``."""
 
@@ -152,7 +152,10 @@ class RailInfo:
 
 @dataclass(frozen=True, slots=True)
 class TrialRequest:
-    """A request to test one RDMA route: the initiator's queue pair, and the address at which the target is to connect to it."""
+    """Asks a peer to test RDMA connectivity between one of the sender's ports and one of its own.
+
+    ``queue`` is the sender's queue pair. ``destination`` is the peer's port and GID to test.
+    """
 
     queue: QueueAddress
     destination: PortGid
@@ -169,19 +172,20 @@ class TrialTarget:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The handshake request, which is the initiator's first frame.
+    """The handshake request, which is the first message from the side that connects (the initiator).
 
-    With ``Path.SHM``, file descriptors are attached in this order: ring, sq_event, cq_event, then each region that has one.
+    With ``Path.SHM``, file descriptors are attached in this order: the shared command ring, the eventfds of its submission and
+    completion queues, and then each memory region that has a descriptor.
 
     Attributes:
-        link: 16 hex digits that identify the link among those of the initiator.
-        stream: Index of this connection within the link.
-        regions: The initiator's regions, indexed by region ID.
+        link: 16 hex digits that identify one of the initiator's links. A link is a group of connections to one peer.
+        stream: The index of this connection within the link.
+        regions: The initiator's registered memory regions, indexed by region ID.
         queue: The queue pair to connect to, for ``Path.RDMA``.
-        checksums: Whether the initiator sends CHECKSUMS frames. Older versions do not.
+        checksums: Whether the initiator can send checksums of the KV. Older versions cannot.
         target: The name of the pool to connect to, because several pools can share one TCP port. Older versions send none.
-        survey: If set, the connection only tests these RDMA routes, and ``queue`` is absent. An empty list just asks for the
-            target's RDMA addresses.
+        survey: If set, the connection only tests RDMA connectivity between these pairs of addresses, and ``queue`` is absent. An
+            empty list just asks for the peer's RDMA addresses.
     """
 
     identity: Identity
@@ -197,16 +201,17 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The response that accepts a handshake.
+    """The response with which the listening side (the target) accepts a connection's HELLO message.
 
     Attributes:
-        regions: The target's regions, indexed by region ID. With ``Path.SHM``, descriptors of readable regions are attached.
+        regions: The target's memory regions, indexed by region ID. With ``Path.SHM``, the file descriptors of readable regions
+            are attached.
         rail: The target's queue pair and memory keys, for ``Path.RDMA``.
-        checksums_at: Whether the target accepts CHECKSUMS_AT frames. Older versions do not.
+        checksums_at: Whether the target understands the message type CHECKSUMS_AT. Older versions do not.
         addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs. It is None from older versions,
-            which cannot test routes.
-        survey: If HELLO listed RDMA routes to test, the target's queue pair for each or why it could not connect. The target may
-            handle only the first routes of the list.
+            which do not support connectivity tests.
+        survey: HELLO can request a connectivity test for a list of pairs of local and remote RDMA addresses. For each pair, this
+            has the target's queue pair or why it could not connect. It may cover only the start of the list.
         port_problem: In response to such a test, why some of the target's RDMA ports are not in use.
     """
 
@@ -229,7 +234,10 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """Control frame with which the initiator aborts its transfer into a grant."""
+    """Control frame with which a sender aborts its KV transfer.
+
+    ``grant`` and ``epoch`` identify the write permission that the receiver issued for that transfer.
+    """
 
     grant: GrantId
     epoch: Epoch
@@ -238,9 +246,11 @@ class Fail:
 
 @dataclass(frozen=True, slots=True)
 class Checksums:
-    """Control frame with the next 1 to MAX_CHECKSUMS block checksums of a grant, as unsigned 64-bit values in order.
+    """Control frame in which a sender gives the unsigned 64-bit checksums of 1 to MAX_CHECKSUMS blocks that it writes.
 
-    If ``values`` is a :class:`PlacedChecksums`, the frame is CHECKSUMS_AT.
+    ``grant`` is the ID of the sender's permission to write those blocks. The checksums normally continue where the previous frame
+    ended. If ``values`` is a :class:`PlacedChecksums`, which names its first block, they are sent as frame type CHECKSUMS_AT and
+    may arrive out of order.
     """
 
     grant: GrantId
@@ -280,10 +290,11 @@ _MAX_BODY = {
 
 
 def make_device_address(pool: NodeAddress, number: int) -> NodeAddress:
-    """Return the address at which peers reach the ``number``-th GPU memory region that an engine shares with its sidecar.
+    """Return the peer-facing address of the ``number``-th GPU memory region that an engine shares with its sidecar.
 
-    The address keeps the node ID of ``pool``, the rank's host-memory pool, so that monitoring counts the traffic of both
-    together. Its incarnation ID gets a suffix, so that senders treat it as a separate peer with its own connection.
+    ``pool`` is the address of the same rank's host-memory pool. The result has the same node ID, so that monitoring adds up the
+    traffic of both. Its incarnation, the ID that normally tells restarts apart, gets a suffix so that senders open a separate
+    connection to it.
     """
     return NodeAddress(pool.node, Incarnation(f"{pool.incarnation}{_DEVICE}{number}"))
 
@@ -307,7 +318,11 @@ def encode(frame: Frame) -> bytes:
 
 
 def encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_block: int | None) -> bytes:
-    """Serialize a CHECKSUMS frame, or a CHECKSUMS_AT frame if ``first_block`` is given."""
+    """Serialize the control frame that carries the checksums of a transfer's consecutive KV blocks.
+
+    ``first_block`` is the index of the first of them within the transfer, which lets frames arrive out of order. If it is None,
+    they follow the blocks of the previous frame.
+    """
     return _add_header(*_encode_checksums(grant, epoch, values, first_block))
 
 
@@ -446,7 +461,10 @@ def _read_welcome(body: bytes) -> Welcome:
 
 
 def _trial_queue_fields(queue: QueueAddress) -> dict[str, Any]:
-    """Return only the required fields of a queue pair's address, so that a full list of routes to test fits in one frame."""
+    """Serialize a queue pair's address for an RDMA connection test.
+
+    Optional fields are left out, so that the addresses for a whole round of tests fit in one message.
+    """
     return {name: getattr(queue, name) for name in ("gid", *_QUEUE_LIMITS)}
 
 

@@ -1,6 +1,6 @@
 """The parts of ``transfer.receiver``, which receives KV pages.
 
-Read ``inbound`` first, which answers the handshake and keeps the inbound links. ``acceptor`` waits for connections and their
-handshake messages. ``windows`` opens a grant's *window*, the bytes that its writer may modify. ``surveys`` answers a *survey*, in
-which a peer tests many RDMA routes at once.
+Read ``inbound`` first, which answers handshakes and tracks the links from senders. ``acceptor`` waits for connections and their
+handshake messages. ``windows`` gives a sender write access to the destination bytes of its transfer. ``surveys`` answers a peer
+that is testing which pairs of RDMA ports can reach each other.
 """

@@ -95,7 +95,7 @@ class _Acceptor:
                 # readable.
                 self._register(handshake.sock, select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET)
                 if not self._waiting:
-                    os.eventfd_write(self._wake, 1)  # The epoll thread must wake, because it now has a deadline to check.
+                    os.eventfd_write(self._wake, 1)  # Wake the epoll thread, so that it starts checking this handshake's timeout.
                 self._waiting[handshake.sock.fileno()] = handshake
         except OSError as error:
             self._advance(handshake, error)

@@ -77,15 +77,18 @@ class Peer:
 
 
 class Peers:
-    """Thread-safe registry of the inbound links of ``regions.endpoint`` and their peers."""
+    """Thread-safe registry of the links that peers have opened to this process's transfer endpoint, and of those peers."""
 
     def __init__(self, regions: Regions) -> None:
         self._endpoint = regions.endpoint
         self._adapters = regions.adapters
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
-        self._links: dict[str, int] = {}  # Maps the initiator's ID of a multi-stream link to the local link ID.
-        self._rails: dict[int, dict[int, ServedRail]] = {}  # The RDMA rails are indexed by link ID and then by rail number.
+        # A link to a peer can consist of several connections, which all present the same peer-chosen ID. This maps that ID to the
+        # local link ID, so that later connections join the right link.
+        self._links: dict[str, int] = {}
+        # The inbound RDMA queue pairs (rails), by link ID and then by their number within the link.
+        self._rails: dict[int, dict[int, ServedRail]] = {}
         # A shared-memory link can end before its handshake has added it to _peers. Its ID is then recorded here, so that the
         # handshake does not add an entry that nothing would ever remove.
         self._ended_early: set[int] = set()
@@ -114,22 +117,25 @@ class Peers:
                 self._peers[link] = peer
 
     def serve_tcp(self, peer: Peer, stream: int, sock: socket.socket) -> None:
-        """Serve ``sock`` as a new link if ``stream`` is 0, or add it to the peer's link. The caller still owns the socket.
+        """Serve the TCP connection ``sock`` as part of a link, which is a group of connections from one peer.
+
+        ``stream`` is the connection's number in the link, and 0 starts a new link. The caller must still close ``sock``.
 
         Raises:
-            ProtocolError: Stream 0 names an existing link, or the link belongs to another peer.
+            ProtocolError: ``stream`` is 0 but the link already exists, or the link belongs to another peer.
             PeerUnavailableError: The link has ended.
         """
         self._serve(peer, stream, lambda link: self._endpoint.serve_tcp(link, sock.fileno()))
 
     def serve_rdma(self, peer: Peer, stream: int, sock: socket.socket, queue: QueueAddress) -> RailInfo:
-        """Connect a local queue pair to the peer's, and return the parameters of the local end of this connection (rail).
+        """Accept an RDMA connection from a peer, and return the parameters that the peer needs to connect its queue pair.
 
-        If ``stream`` is 0, the rail starts a new link. Otherwise it joins the peer's existing link.
+        A link to a peer can consist of several connections, which ``stream`` numbers. Number 0 starts a new link, and the others
+        join it.
 
         Raises:
             ConfigError: No local device can reach the peer.
-            OverloadedError: This is an additional rail, and other links need the remaining device capacity.
+            OverloadedError: The link already has a connection, and other links need the remaining device capacity.
         """
         self._close_failed_rails(peer.token)
         with self._adapters.accept(queue, peer.identity.address.node, f"{peer.token} {stream}") as route:
@@ -152,9 +158,10 @@ class Peers:
         return info
 
     def review_rails(self) -> None:
-        """Disconnect the inbound queue pairs that a change of local ports or addresses has broken, and free the ended ones.
+        """Disconnect the inbound queue pairs that no longer work because a local RDMA port or address has changed.
 
-        Their senders then switch to another route at once, instead of waiting for a timeout.
+        Their senders then fail over at once, instead of waiting for a timeout. This also frees the queue pairs whose connections
+        have already ended.
         """
         ended = []
         with self._lock:
@@ -166,7 +173,7 @@ class Peers:
             rail.close()
 
     def _close_failed_rails(self, token: str) -> None:
-        """Close a link's failed rails to free device resources for their replacements."""
+        """Close the failed RDMA queue pairs of the link with the ID ``token``, to free device resources for replacements."""
         with self._lock:
             link = self._links.get(token)
             removed = self._pop_rails(link, served_rails(self._endpoint, link)) if link is not None else []
@@ -174,7 +181,10 @@ class Peers:
             rail.close()
 
     def _pop_rails(self, link: int, keep: Sequence[int] = ()) -> list[ServedRail]:
-        """Remove and return a link's rails, except ``keep``. Close them outside the lock, because the device may block."""
+        """Remove and return a link's inbound RDMA queue pairs (rails), except those whose numbers are in ``keep``.
+
+        The caller must close them after releasing the lock, because closing may block in the device.
+        """
         rails = self._rails.get(link, {})
         return [rails.pop(number) for number in rails.keys() - set(keep)]
 
@@ -266,8 +276,8 @@ class InboundHandshake:
                 self._handshake()
         except OSError as error:
             log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
-            # Add the lost connection to the refusal counters only once. If the native endpoint has already taken the socket over,
-            # its disconnect event does the counting.
+            # Count this as an incomplete handshake, unless the socket has already been passed to the native data path, which
+            # counts the disconnect itself.
             if not self._is_served:
                 self._count_refusal(Refusal.INCOMPLETE)
         except PeerUnavailableError as error:
@@ -361,7 +371,7 @@ class InboundHandshake:
             self._handle_missing_checksums(hello)
 
     def _handle_missing_checksums(self, hello: Hello) -> None:
-        """Handle a peer without checksum support: raise VersionMismatchError under full verification, warn under sampling."""
+        """Handle a peer that sends no checksums: raise VersionMismatchError with --verify=full, or warn with --verify=sampled."""
         if self._verify is Verify.FULL:
             raise VersionMismatchError(
                 "the peer does not send page checksums",
@@ -374,7 +384,8 @@ class InboundHandshake:
             log.warning("skipping checksum verification for peer %s", shown(peer=self._peer_name, why="it sends no checksums"))
 
     def _serve(self, hello: Hello, fds: list[int]) -> RailInfo | None:
-        # Transfers into GPU memory never use checksums, so a peer that cannot send any needs no special handling there.
+        # Transfers into GPU memory never use checksums. For those, treat every peer as supporting checksums, so that none gets
+        # the special handling for peers that do not.
         peer = Peer(hello.identity, self._path, hello.link, hello.checksums or self._regions.has_device_memory)
         if hello.queue is not None:
             return self._peers.serve_rdma(peer, hello.stream, self._sock, hello.queue)

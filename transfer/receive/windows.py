@@ -19,14 +19,23 @@ class Windows(Protocol):
     """The native endpoint's interface for opening and closing byte ranges to peers' writes. Neither method may block."""
 
     def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
-        """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
+        """Allow a peer to write to the given byte ranges of the registered memory ``region``.
+
+        Each write must identify this permission by its ID, ``window``, and its generation number, ``epoch``.
+        """
 
     def close_window(self, window: int) -> bool:
-        """Reject new writes and return whether none is in flight. If one is, ``Store.quiet`` is called when it ends."""
+        """Reject further remote writes to ``window``, the destination memory of one transfer.
+
+        Return True if no write is in flight. Otherwise, the callback ``Store.quiet`` reports when the last one has ended.
+        """
 
 
 class WindowOpener:
-    """Lets senders write their granted blocks in one pool, which has ``layout`` and lies in the memory ``region``."""
+    """Gives a remote sender write access to only those blocks of a pool that are reserved for its transfer.
+
+    ``layout`` is the pool's KV layout, and ``region`` identifies its registered memory.
+    """
 
     def __init__(self, layout: Layout, region: int) -> None:
         self._layout = layout
@@ -37,7 +46,10 @@ class WindowOpener:
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
     def open(self, windows: Windows, grant: Grant) -> None:
-        """Let senders write the destination blocks of ``grant``, which the caller must already have validated."""
+        """Give senders write access to the destination blocks of an incoming transfer.
+
+        ``grant`` lists those blocks. The caller must already have validated it.
+        """
         layout = self._layout
         first, within = divmod(grant.cached_tokens, layout.block_tokens)
         is_regular = not (within or grant.tokens % layout.block_tokens or layout.layer_dims)
@@ -51,17 +63,17 @@ class WindowOpener:
 
 
 def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> None:
-    """Let senders write the destination blocks of ``grant``.
+    """Make the transport accept remote writes to the destination blocks of the incoming transfer that ``grant`` describes.
 
-    This is the general path, which also handles partial blocks and layers of unequal size.
+    This function handles every layout, including partial blocks and layers of unequal size.
     """
     planes = find_writable_planes(layout, grant)
     ((offsets,), lengths), (steps,) = planes
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        # Fast path: if the writable byte ranges repeat at a constant stride, such as once per layer, give the native core one set
-        # and the stride instead of the full list. A single set (shifts == [0]) is the trivial case.
+        # Fast path: the byte ranges that the peer may write often repeat at a constant stride, such as once per layer. The C++
+        # extension then needs only the first repetition and the stride. `shifts` has the byte offset of each repetition.
         if shifts == [0] or (
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):

@@ -1,8 +1,9 @@
-"""The fast path that sends whole, computed blocks in one write (frame). Most transfers from staging memory take it.
+"""The fast path for KV blocks that are fully computed and fit in one write. Most transfers from staging memory take it.
 
-A full hand-off has a state machine, which splits pages into frames, shares the link fairly and cleans up after a failure. This
-module handles only the case that needs none of that: the frame completes, and its checksums can be sent. On any other event, the
-link *promotes* the transfer to a full hand-off that has this frame in flight. Failure handling thus exists only once.
+The general path runs a state machine for each transfer, which splits the KV into writes (frames), shares the link fairly and
+cleans up after a failure. The fast path skips it as long as the single write succeeds and its checksums can be sent. If anything
+else happens, the transfer is *promoted*: the general path takes it over, with the write in flight. Only the general path
+therefore has to handle failures.
 """
 
 from __future__ import annotations
@@ -97,9 +98,10 @@ class BlockPlanner:
             self._max_blocks = max(1, choose_oversize(pattern.length)) * FRAME_BYTES // self.block_bytes
 
     def plan(self, batch: int, blocks: Sequence[BlockId], grant: Grant) -> Batch | None:
-        """Return the write that copies the local ``blocks`` to the receiver's blocks in ``grant``.
+        """Return one batched write, with the ID ``batch``, that copies the local ``blocks`` to the receiver.
 
-        Return None if a block ID is invalid, a block is partial, or the blocks exceed the size limit of one write.
+        ``grant`` lists the destination blocks that the receiver has reserved. Return None if a block ID is invalid, a block is
+        partial, or the blocks exceed the size limit of one write.
         """
         size = self.target.block_tokens
         first = grant.cached_tokens
@@ -199,8 +201,9 @@ class BlockSender:
             return False
         checksums = send.checksums.finish_inline() if send.checksums else ()
         with shared.lock:
-            # While the lock was released for hashing, another thread may have converted this transfer to a Handoff, which clears
-            # `on_end`. The Handoff code must then finish it, as it must if too much remains to hash on this thread.
+            # Leave the transfer to the general Handoff state machine if this fast path cannot finish it. Either another thread
+            # has already moved it there while the lock was released (`on_end` is None), or too much data remains to checksum on
+            # this thread (`checksums` is None).
             if (on_end := send.on_end) is None or checksums is None:
                 return False
             self._checksum_sender.enqueue(send.ticket, checksums)

@@ -23,11 +23,11 @@ class ChecksumSender:
         self._shared = shared
 
     def claim(self, handoff: Handoff) -> bool:
-        """Return whether the caller should now send a hand-off's checksums. The caller must hold the link's lock.
+        """Return whether the caller should now send a KV transfer's checksums. The caller must hold the connection's lock.
 
-        The result is True only once per hand-off, after all of its pages are ready. If they are being hashed in the background,
-        that is postponed until the last write has completed. The thread that handles the completion then sends the checksums,
-        which saves a thread wake-up.
+        This returns True only once per transfer, after all its pages are ready. If the pages are being hashed in the background,
+        it returns False until the last write to the peer has completed. The thread that handles that completion can then send the
+        checksums, which saves waking another thread.
         """
         session = handoff.session
         running = handoff.running_checksums

@@ -123,7 +123,7 @@ def unreached(error: PeerUnavailableError) -> bool:
 
 
 def placed(error: KvferryError, where: Where) -> KvferryError:
-    """Fill in the missing stage, peer and path of ``error`` from ``where``, in place, and return the error."""
+    """Add context to ``error`` and return it. ``where`` supplies the failed stage, peer and transport if the error lacks them."""
     own = error.where
     error.where = Where(own.stage or where.stage, own.peer or where.peer, own.path or where.path, own.elapsed)
     return error

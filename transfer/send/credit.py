@@ -29,12 +29,13 @@ class Credit:
         return self._used
 
     def take(self, nbytes: int, room: Callable[[], None], *, first: bool = False) -> bool:
-        """Try to acquire ``nbytes`` of credit and return whether it succeeded.
+        """Try to reserve ``nbytes`` of the budget for bytes in flight that all links share. Return whether it succeeded.
 
         Args:
             nbytes: Size of the batch to send.
-            room: After a failed attempt, called once when credit may be available again.
-            first: Whether the link has nothing in flight, in which case the limit is ignored.
+            room: After a failed attempt, called once when the budget may have room again.
+            first: Whether the calling link has nothing in flight. It may then exceed the budget, so that stalled peers cannot
+                starve it.
         """
         with self._lock:
             if self._used >= self._max_bytes and not first:

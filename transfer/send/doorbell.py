@@ -21,11 +21,17 @@ class Kind(IntEnum):
     PAGES = 1
     """The worker has written layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens)."""
     LAST = 2
-    """The worker has reported all pages of this transfer. The record's layer and token fields are ignored."""
+    """The worker tells its sidecar that it has written all KV pages of this transfer.
+
+    The layer and token fields of this message are ignored.
+    """
 
 
 class Announcement(NamedTuple):
-    """An unvalidated doorbell record. ``kind`` may not be a valid :class:`Kind`; ``reserved`` is 0 in this version."""
+    """A worker's report of written KV pages, as read from the shared-memory ring (doorbell) to its sidecar.
+
+    It has not been validated, so ``kind`` may not be a member of :class:`Kind`. ``reserved`` is 0 in this version.
+    """
 
     push: int
     first_layer: int
@@ -37,5 +43,5 @@ class Announcement(NamedTuple):
 
 
 def announcements(drained: bytes) -> Iterator[Announcement]:
-    """Decode the bytes returned by ``Doorbell.drain`` into records."""
+    """Decode a worker's reports of ready KV pages from ``drained``, the bytes read from its shared-memory ring buffer."""
     return map(Announcement._make, _RECORD.iter_unpack(drained))

@@ -19,15 +19,16 @@ MAX_SCALE = 64
 _FRAME_SECONDS = 0.004
 # The rate is measured over at least this many bytes, because fewer would only measure round-trip latency.
 _SAMPLE_BYTES = 4 * FRAME_BYTES
-# The most full-size writes (frames) that share a link at once. A write's latency divided by this number is thus a lower bound on
-# its sending time, which keeps a burst of completions from inflating the measured link rate.
+# The most full-size writes (frames) in flight on a link at once. Concurrent writes finish close together, which would inflate the
+# measured link rate. The measurement therefore takes the elapsed time to be at least a write's latency divided by this number.
 _MAX_FULL_FRAMES = 4
 # The size of a link's writes (frames) follows its measured rate, which is normally updated only after enough bytes have been
 # delivered. A write that takes this long forces an update, even if it was cancelled and delivered nothing, so that frames shrink
 # promptly on a stalled link.
 _STALL_SECONDS = 0.1
-# The size of the largest single write (frame), in multiples of FRAME_BYTES. It fits the most KV that a decode rank receives into
-# host memory at once by default. Larger transfers are split, so that the receiver can checksum one write while the next arrives.
+# The size limit of a single network write, in multiples of FRAME_BYTES. With default settings, each batch of KV that a decode
+# rank stages in host memory fits in one write. Larger transfers are split, so that the receiver can checksum one write while the
+# next arrives.
 _MAX_OVERSIZE = 128
 # The maximum number of contiguous byte ranges in one frame. Computing more would noticeably delay the frame's first byte.
 _MAX_RUNS = 32768
@@ -56,7 +57,10 @@ class FrameSizer:
         self._since = now
 
     def record(self, nbytes: int, latency: float, now: float) -> None:
-        """Record that frames have ended, which delivered ``nbytes``. The oldest was submitted ``latency`` seconds earlier."""
+        """Update the frame size from the link's throughput, after frames (batches of page writes) have delivered ``nbytes``.
+
+        ``latency`` is the number of seconds since the oldest of these frames was submitted.
+        """
         self._bytes += nbytes
         self._seconds += now - self._since
         self._since = now

@@ -18,7 +18,7 @@ from kvferry.types import Path
 __all__ = ["Handoff", "OnEnd", "StartChecksums"]
 
 StartChecksums = Callable[[ChecksumCallback], None]
-"""Starts computing the checksums that a hand-off's ticket requires, and passes them to the given callback."""
+"""A function that starts computing the KV checksums that the receiver has requested, and passes them to a callback."""
 
 
 OnEnd = Callable[[HandoffReport, KvferryError | None], None]
@@ -56,9 +56,10 @@ _UNUSED_FUTURE = _UncancellableFuture()
 
 
 class Handoff:
-    """Thread-safe handle for the transfer of one request's KV pages into one grant. Created by ``Engine.open``.
+    """Thread-safe handle for sending one request's KV pages to blocks that the receiver has reserved for them.
 
-    If the callback ``on_end`` is given, it receives the outcome. That is cheaper than :attr:`future`, which then never completes.
+    ``Engine.open`` creates it. If the callback ``on_end`` is given, it receives the outcome. That is cheaper than :attr:`future`,
+    which then never completes.
     """
 
     failing = False
@@ -100,23 +101,26 @@ class Handoff:
 
     @property
     def future(self) -> Future[HandoffReport]:
-        """The future that :meth:`finish` returns. Use it to observe a failure before all pages are announced."""
+        """The hand-off's result, as :meth:`finish` returns it. Use it to detect a failure while still submitting pages."""
         return self._future
 
     def ready(self, span: PagesReady) -> bool:
-        """Send or queue the pages of ``span``, which the engine has finished writing.
+        """Send or queue the KV pages of ``span``, a range of layers and tokens that the engine has finished writing.
 
         Returns:
             False if the queue is full and nothing was accepted. Call :meth:`wait_for_room` and retry.
 
         Raises:
-            ProtocolError: The span is outside the grant, is a duplicate, or follows :meth:`finish`.
+            ProtocolError: The span is outside the range that the receiver allowed, is a duplicate, or follows :meth:`finish`.
             KvferryError: The hand-off has already failed with this error.
         """
         return self._link.ready(self, span)
 
     def send_all(self) -> None:
-        """Send all of the hand-off's pages and mark it as finished. Use this instead of :meth:`ready`, never after it."""
+        """Send all of the hand-off's pages at once, and mark it as finished.
+
+        Do not call this if some pages have already been submitted with :meth:`ready`.
+        """
         self._link.send_all(self)
 
     def wait_for_room(self, seconds: float) -> bool:

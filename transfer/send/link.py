@@ -1,12 +1,12 @@
-"""Runs the outgoing hand-offs of one link to a peer sidecar, from their start to their end.
+"""Runs the outgoing KV hand-offs on one connection (link) to a peer sidecar.
 
-The thread that announces pages submits them directly if there is capacity (:mod:`.transmitter`). The process's polling threads
-handle completions, submit queued frames and enforce deadlines.
+KV is sent in writes called *frames*. When a thread reports that pages are computed, it sends them itself if the link has
+capacity, and otherwise queues them. Polling threads send the queued frames, handle completions and enforce deadlines.
 
-The link keeps its hand-offs in :mod:`.open_handoffs`, and leaves their checksums to :mod:`.checksum_sender` and single-frame
-transfers to :mod:`.block_sends`.
+:mod:`.transmitter` submits the frames, :mod:`.open_handoffs` tracks unfinished hand-offs, and :mod:`.checksum_sender` sends their
+checksums. :mod:`.block_sends` is the fast path for a transfer that fits in one frame.
 
-The link's lock guards its state, its transmitter and the sessions of its hand-offs. Callbacks and futures run outside it.
+One lock guards the state of the link, its transmitter and its hand-offs. Callbacks run and futures resolve outside that lock.
 """
 
 from __future__ import annotations
@@ -55,17 +55,19 @@ _FATAL_STATUSES = (Status.PEER_LOST, Status.MALFORMED)
 
 
 class Link:
-    """Schedules hand-offs over a transport connection to one incarnation of a peer.
+    """Schedules outgoing KV transfers over one connection to a peer process. A restarted peer needs a new link.
 
-    The link makes progress through repeated calls to :meth:`turn`. :meth:`start` has the process's polling threads make them.
+    The link makes progress only when :meth:`turn` is called. After :meth:`start`, this process's polling threads call it
+    repeatedly.
 
     Args:
-        carrier: Connection to ``target`` over ``path``. The link takes ownership.
-        credit: In-flight byte budget, shared with other links.
-        told: Called with the link after it has closed.
-        weights: Fair-queueing weights by namespace. The default weight is 1.
-        missed: The reason why a faster path was not used, if any.
-        limiter: Rate cap, shared with other links. Shared memory is exempt.
+        carrier: The connection to the peer ``target``. The link takes ownership of it.
+        path: The connection's transport, such as RDMA or TCP.
+        credit: The limit on bytes in flight, shared with other links.
+        told: A callback that receives the link after it has closed.
+        weights: Fair-queueing weights by cache namespace. The default weight is 1.
+        missed: The reason why a faster transport was not used, if any.
+        limiter: The bandwidth limit, shared with other links. Shared memory is exempt.
     """
 
     def __init__(
@@ -127,7 +129,7 @@ class Link:
         return self._polled is not None and not self._polled.is_set()
 
     def start(self) -> None:
-        """Have the link polled until it closes."""
+        """Start polling this connection in the background, to process completions and submit queued writes until it closes."""
         self._polled = start_polling(getattr(self.carrier, "native_link", None), self._take_turn)
 
     def join(self) -> None:
@@ -163,10 +165,13 @@ class Link:
         running: RunningChecksums | None = None,
         on_end: OnEnd | None = None,
     ) -> Handoff:
-        """Start a hand-off, or raise the link's error if it has closed.
+        """Start sending one request's KV over this link. If the link has closed, raise the error that closed it.
 
-        If the receiver requests checksums, pass either ``running``, which hashes the source pages as they become ready, or
-        ``summing``, which hashes them all at the end.
+        If the receiver requests checksums, pass one of the following arguments.
+
+        Args:
+            summing: Hashes all source pages at the end of the transfer.
+            running: Hashes the source pages incrementally, as they become ready.
         """
         session = Session(self._layout, ticket, self._source, self.path, self.detail, self._transmitter.get_frame_bytes(traffic))
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing, on_end)
@@ -201,7 +206,10 @@ class Link:
         return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end)
 
     def promote_sends(self) -> None:
-        """Convert the transfers on the single-write fast path to :class:`Handoff` objects, which handle aborts and failures."""
+        """Give each transfer that was sent as a single write a full :class:`Handoff` object.
+
+        Such transfers start without one for speed, but need it to handle an abort or a failure.
+        """
         with self._lock:
             if self._sends:
                 self._block_sender.promote()
@@ -348,17 +356,17 @@ class Link:
         return None if self._shared.error is not None else self.patience()
 
     def patience(self) -> float:
-        """Return the most seconds that may pass before the link is polled again.
+        """Return how many seconds the thread that polls this link may sleep.
 
-        The wake-up time is also recorded, so that a new hand-off with an earlier deadline knows that it must wake the polling
-        thread.
+        The wake-up time is also recorded, so that the thread can be woken early if a new hand-off has an earlier deadline.
         """
         with self._lock:
             now = self._clock.now()
             interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
             until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
-            # Wake up by the most recent hand-off's deadline, even if that hand-off has ended. A new hand-off with the same
-            # timeout then expires after this sleep, and need not wake the polling thread to shorten it.
+            # A new hand-off must wake the polling thread if its deadline falls within the thread's sleep. To avoid that cost,
+            # sleep no later than the previous hand-off's deadline, even if it has ended. New hand-offs with the same timeout
+            # expire after that.
             if now < self._shared.last_deadline < until:
                 until = self._shared.last_deadline
             for handoff in self._handoffs:

@@ -113,7 +113,10 @@ class PeerLinks:
         self._transition(peer, LinkEvent.REFUSED)
 
     def unreached(self, peer: NodeAddress, error: KvferryError, now: float, chance: Chance) -> None:
-        """Start a backoff that doubles with each failure. Jitter keeps the peer's many senders from retrying together."""
+        """Record a failure to reach ``peer``, and delay the next connection attempt with exponential backoff.
+
+        Jitter keeps the peer's many senders from retrying together.
+        """
         self._transition(peer, LinkEvent.UNREACHABLE)
         entry = self._peers[peer]
         backoff = compute_delay(entry.num_failures + 1, _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)

@@ -40,10 +40,12 @@ def frame_bytes(traffic: TrafficClass) -> int:
 
 
 class TrafficScheduler(Generic[T]):
-    """Chooses which sender on a link sends the next write (frame), by traffic priority and by fairness among tenants.
+    """Chooses which of the transfers that share a link writes next, by traffic priority and by fairness among tenants.
 
-    ``weights`` sets the relative bandwidth of tenant namespaces, and defaults to 1. The attribute ``scale`` is the link's current
-    frame size as a multiple of the base size. The limit on bytes in flight always leaves room for two such frames.
+    ``weights`` gives each tenant's relative share of the bandwidth, which is 1 by default.
+
+    Faster links use larger writes, and the attribute ``scale`` is the factor by which they are enlarged. The limit on bytes in
+    flight grows with it, so that two writes always fit.
     """
 
     def __init__(self, weights: Mapping[Namespace, float] = MappingProxyType({})) -> None:
@@ -113,7 +115,10 @@ class TrafficScheduler(Generic[T]):
 
 
 def _order_classes(frame_number: int) -> tuple[TrafficClass, ...]:
-    """Return the traffic classes in priority order for the given frame, counting frames from 1."""
+    """Return the order in which the traffic classes may claim a link's next write, numbered ``frame_number`` from 1.
+
+    Hand-offs usually come first. At fixed intervals, store reads or background traffic do, so that they are not starved.
+    """
     if frame_number % _LOW_PRIORITY_INTERVAL:
         return _HANDOFF_FIRST
     return _STORE_FIRST if frame_number % _BACKGROUND_INTERVAL else _BACKGROUND_FIRST

@@ -79,12 +79,13 @@ TRANSITIONS: dict[tuple[SessionState, SessionEvent], SessionState] = {
 
 
 class Session:
-    """Tracks the queued, in-flight and acknowledged pages of one hand-off. Times are seconds on a monotonic clock.
+    """Tracks the queued, in-flight and acknowledged KV pages of one hand-off. Times are seconds on a monotonic clock.
 
     Args:
         layout: Layout of the source pool.
-        detail: The reason why the path is slow, if any. It is copied into the report.
-        frame_bytes: Maximum payload of a frame.
+        detail: Why the connection to the receiver is slower than expected, if it is. It is copied into the hand-off's final
+            report.
+        frame_bytes: Maximum number of KV bytes in one write to the receiver (a frame).
     """
 
     # Initial values are class attributes, which makes a session cheaper to create.
@@ -122,7 +123,8 @@ class Session:
         # The ranges of layers and tokens that are ready but unsent. They are split into writes (frames) only when they are
         # dequeued.
         self._queued: deque[PagesReady] = deque()
-        self._in_flight: dict[int, tuple[PagesReady, int]] = {}  # Maps each frame ID to its pages and its size in bytes.
+        # Maps the ID of each write (frame) in flight to the layers and tokens that it carries, and to its size in bytes.
+        self._in_flight: dict[int, tuple[PagesReady, int]] = {}
 
     @property
     def state(self) -> SessionState:
@@ -152,7 +154,7 @@ class Session:
 
     @property
     def has_frames(self) -> bool:
-        """Whether a frame is queued for :meth:`take`."""
+        """Whether this hand-off has a write of KV pages (a frame) waiting to be sent."""
         return bool(self._queued)
 
     @property
@@ -162,21 +164,21 @@ class Session:
 
     @property
     def has_room(self) -> bool:
-        """Whether :meth:`ready` can accept at least one more frame."""
+        """Whether the send queue has room for more KV data."""
         return self._num_queued < MAX_WAITING_FRAMES
 
     @property
     def on_way(self) -> tuple[int, ...]:
-        """The IDs of the frames in flight."""
+        """The IDs of the batches of KV writes (frames) that are still in flight."""
         return tuple(self._in_flight)
 
     def ready(self, span: PagesReady, now: float) -> bool:
-        """Queue the written pages of ``span``. Return False, and accept nothing, if the queue is full.
+        """Queue the computed KV of the layers and tokens in ``span`` for sending. If the queue is full, only return False.
 
-        Its layer indices are local to this rank. Layers that the target does not hold are skipped.
+        The layer indices are local to this rank. Layers that the receiver does not have are skipped.
 
         Raises:
-            ProtocolError: The span is outside the grant, is a duplicate, or follows :meth:`finish`.
+            ProtocolError: The span is outside the range that the receiver expects, is a duplicate, or follows :meth:`finish`.
             KvferryError: The session has already failed with this error.
         """
         if self._error is not None:
@@ -237,7 +239,7 @@ class Session:
         return self._announced.whole_layers(self._ticket.grant.cached_tokens, self._ticket.grant.tokens)
 
     def count_queued_frames(self) -> int:
-        """Return the amount of KV that waits to be sent, as a number of writes (frames) of this hand-off's initial frame size."""
+        """Return how many network writes (frames) the unsent KV would need at the write size that the hand-off started with."""
         return self._num_queued
 
     def scale_frames(self, scale: int) -> None:
@@ -252,9 +254,9 @@ class Session:
         return (self._next or self._choose_frame())[1]
 
     def take(self, frame_id: int, now: float) -> PagesReady:
-        """Dequeue and return the layers and tokens to send in the next write (frame), and mark them as in flight.
+        """Dequeue and return the range of layers and tokens whose KV the next write to the peer will carry.
 
-        ``frame_id`` identifies the write. Queued ranges of adjacent layers are merged into it.
+        The write is recorded as in flight under ``frame_id``. It may combine the queued ranges of adjacent layers.
         """
         frame, nbytes, count = self._next or self._choose_frame()
         span = self._queued[0]
@@ -312,13 +314,13 @@ class Session:
         self._advance()
 
     def fail(self, error: KvferryError) -> None:
-        """Fail the session unless it has ended. Queued frames are dropped; in-flight frames must still complete."""
+        """Fail this outgoing hand-off unless it has ended. Queued writes are dropped, but those in flight must complete."""
         if not self._state.ended:
             self._record_error(error)
             self._advance()
 
     def lose(self, error: KvferryError, now: float) -> None:
-        """Fail the session after its link has closed, without waiting for in-flight frames."""
+        """Fail this outgoing hand-off because the connection to the peer has closed. Do not wait for writes in flight."""
         if self._in_flight:
             self._transfer_seconds += now - self._busy_since
             self._in_flight.clear()
@@ -402,9 +404,9 @@ class Session:
         return span.layers * span.tokens * self._cell_bytes
 
     def _count_pages(self, frame: PagesReady) -> int:
-        """Return how many of the receiver's KV pages the write ``frame`` fills, for the transfer statistics.
+        """Return how many of the receiver's KV pages one write (``frame``) adds to the transfer statistics.
 
-        A page that takes several writes is counted once, for the write that has its first uncached token.
+        A page that is split across several writes is counted only for the write that carries its first part.
         """
         size = self._ticket.layout.block_tokens
         cached = self._ticket.grant.cached_tokens
@@ -439,10 +441,9 @@ class Session:
 
 
 def _subtract(span: PagesReady, frame: PagesReady, *, by_tokens: bool) -> list[PagesReady]:
-    """Return the ranges of layers and tokens that remain of ``span`` after its first part, ``frame``, in sending order.
+    """Return what is left to send of ``span``, a range of layers and tokens, after its first part ``frame``.
 
-    By default, the remaining tokens of the frame's layers precede the later layers. If ``by_tokens`` is set, the remaining layers
-    of the frame's tokens precede the later tokens.
+    The ranges are in sending order: layer-major by default, or token-major if ``by_tokens`` is set.
     """
     next_layer = span.first_layer + frame.layers
     num_layers = span.layers - frame.layers

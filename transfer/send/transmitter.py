@@ -1,7 +1,7 @@
-"""Decides which frame a link sends next, and submits it as one transport batch.
+"""Decides which KV to send next on a connection to a peer, and submits it to the transport.
 
-``scheduler`` interleaves the hand-offs frame by frame. A frame must also fit under the sidecar's limits on bytes in flight and on
-the send rate.
+Each hand-off is cut into batched writes, called frames, so that concurrent hand-offs can take turns. A frame waits until the
+sidecar's limits on bytes in flight and on the send rate allow it.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _HANDOFF = TrafficClass.HANDOFF
 
 
 class Transmitter:
-    """The send queue of one link, whose open hand-offs are ``handoffs``. Use it only under the link's lock.
+    """The send queue that all hand-offs on one link to a peer share. Use it only under the link's lock.
 
     Attributes:
-        control_messages: Encoded checksum and failure messages, which are sent before any queued page.
-        num_blocked: The number of threads that wait on ``changed`` for room in a hand-off's queue.
+        control_messages: Encoded checksum and failure messages, which are sent before any queued KV.
+        num_blocked: The number of threads that are waiting for room to queue more KV.
         sleeps_until: When the link will next be polled. Code that adds work which is due earlier must wake the polling thread.
     """
 
@@ -66,13 +66,14 @@ class Transmitter:
         self._has_weights = bool(weights)
         # A write that the transport did not accept because its queue was full. It is submitted again later.
         self._deferred: Batch | None = None
-        # Maps each batch ID to its hand-off, its bytes in flight and its share of the sidecar's byte budget.
+        # Maps the ID of each batched write to (its hand-off, bytes charged to this connection's in-flight limit, bytes charged to
+        # the sidecar-wide limit).
         self._in_flight: dict[int, tuple[Handoff, int, int]] = {}
         self._sizer = FrameSizer()
         self._last_batch_id = 0
 
     def get_frame_bytes(self, traffic: TrafficClass) -> int:
-        """Return the size of a new hand-off's frames."""
+        """Return the size in bytes of the writes (frames) into which a new hand-off's KV is split."""
         return min(frame_bytes(traffic), self._pacer.limiter.max_frame_bytes) if self._pacer else frame_bytes(traffic)
 
     def send_announced(self, handoff: Handoff, now: float, *, was_idle: bool) -> None:
@@ -93,7 +94,10 @@ class Transmitter:
             self.send()
 
     def send(self) -> None:
-        """Submit control messages, then frames in scheduler order, while there is capacity."""
+        """Submit the queued control messages and then batches of KV writes, until the transport or a send limit blocks.
+
+        The link's scheduler chooses which hand-off sends the next batch.
+        """
         self._throttled_until = math.inf
         while self.control_messages and self._carrier.note(self.control_messages[0]):
             self.control_messages.popleft()
@@ -144,7 +148,7 @@ class Transmitter:
         self._credit.give(credit)
 
     def adopt(self, batch: int, handoff: Handoff, nbytes: int) -> None:
-        """Assign an in-flight frame that bypassed the scheduler to ``handoff``, which then gets its completion."""
+        """Track a write that was submitted without being queued here, so that its completion is reported to ``handoff``."""
         self._in_flight[batch] = handoff, *_measure_unqueued(nbytes)
 
     def complete(self, batch: int) -> Handoff:
@@ -164,7 +168,11 @@ class Transmitter:
             self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
 
     def record_rate(self, nbytes: int, latency: float, now: float) -> None:
-        """Adapt the frame size to the batches that have just completed."""
+        """Update the link's measured throughput, which determines how much KV is sent in each write (frame).
+
+        ``nbytes`` is the total size of the writes that have just completed, and ``latency`` is the slowest one's duration in
+        seconds.
+        """
         if not self._pacer:
             self._sizer.record(nbytes, latency, now)
             self._scheduler.scale = self._sizer.scale
@@ -187,7 +195,7 @@ class Transmitter:
         self.control_messages.clear()
 
     def release(self) -> None:
-        """Return all batches' bytes to the sidecar's budget of bytes in flight, once the connection has ended."""
+        """Stop counting a closed connection's unfinished writes against the sidecar's limit on bytes in flight."""
         self._deferred = None
         self._credit.give(sum(credit for _, _, credit in self._in_flight.values()))
         self._in_flight.clear()
@@ -253,7 +261,7 @@ class Transmitter:
         return True
 
     def _dequeue_batch(self, handoff: Handoff, nbytes: int, credit: int, now: float) -> Batch:
-        """Dequeue a hand-off's next frame, mark it as in flight and return its batch."""
+        """Dequeue a hand-off's next group of pages (a frame), mark it as in flight, and return the writes that send it."""
         self._last_batch_id += 1
         batch_id = self._last_batch_id
         span = handoff.session.take(batch_id, now)

@@ -67,7 +67,10 @@ class _Window:
 
 @dataclass(slots=True)
 class FakePeer:
-    """A simulated peer with regions, write windows and a log of what it received. Set ``alive`` to False to kill it."""
+    """A simulated peer that has registered memory, accepts writes only to ranges that it has opened, and logs what arrives.
+
+    Set ``alive`` to False to simulate its death.
+    """
 
     regions: list[tuple[Bytes, bool]] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
@@ -86,11 +89,14 @@ class FakePeer:
         self._windows[grant] = _Window(epoch, region, allowed)
 
     def close_window(self, grant: GrantId) -> None:
-        """Reject further writes to the grant's bytes. This takes effect at once, because no simulated write is ever half done."""
+        """Revoke ``grant``, a sender's permission to write to part of this peer's memory.
+
+        This takes effect at once, because simulated writes are atomic.
+        """
         del self._windows[grant]
 
     def refusal(self, batch: Batch) -> Status:
-        """Check ``batch`` against this peer's regions and windows, and return OK or the rejection status."""
+        """Return OK if this peer permits the reads or writes in ``batch``, or else the status with which it rejects them."""
         if not batch.lengths.any():
             return Status.OK
         if batch.remote_region >= len(self.regions):

@@ -29,9 +29,10 @@ def transports(
     clock: Clock,
     tcp: TcpOptions = TcpOptions(),  # noqa: B008 (immutable)
 ) -> dict[Path, Transport]:
-    """Return one transport per available path.
+    """Return the transports for shared memory, TCP and, if it is available, RDMA.
 
-    ``regions`` must outlive the transports, and its region 0 must be the pool described by ``identity.layout``.
+    ``regions`` holds the registered memory, and must outlive the transports. Its region 0 must be the KV pool that
+    ``identity.layout`` describes.
     """
     registered = regions.told(Path.TCP)
     if not registered or registered[_POOL_REGION].size < identity.layout.pool_bytes:

@@ -48,12 +48,13 @@ _MAX_BACKOFF_SECONDS = 5.0
 class ReconnectingLink(NativeLink):
     """A link to a peer that replaces its failed streams (TCP connections or queue pairs) in the background, one at a time.
 
-    ``join(stream, seconds)`` must connect one more stream or raise. Subclasses can override :meth:`left`, :meth:`broke` and
-    :meth:`lacks_one` to change how streams are counted.
+    The callback ``join(stream, seconds)`` must connect the stream with that index within that timeout, or raise. Subclasses can
+    override how connected streams are counted (:meth:`left`), how failed ones are (:meth:`broke`), and when another is needed
+    (:meth:`lacks_one`).
 
     Attributes:
-        needs_placed_checksums: Whether each checksum message must name its first block, because control messages can be repeated
-            or reordered after a stream fails. Set it if the peer supports that.
+        needs_placed_checksums: Whether each message with KV checksums must give the index of the first block that it covers. Set
+            it if the peer supports that, because messages can be repeated or reordered after a stream fails.
     """
 
     needs_placed_checksums = False
@@ -103,16 +104,16 @@ class ReconnectingLink(NativeLink):
         return self._link.broken_streams()
 
     def lacks_one(self) -> bool:
-        """Return whether another stream should be connected."""
+        """Return whether the link has fewer working connections (streams) than it should have."""
         return self.left() < self._target_streams
 
     def connect(self, streams: int, seconds: float, spare: int = 0) -> None:
-        """Connect the initial streams. On failure, close the link and raise the cause.
+        """Open the link's parallel connections (streams) to the peer. On failure, close the link and raise the cause.
 
         Args:
-            streams: Desired number of streams. Fewer, but at least one, are accepted if the device runs out of resources.
-            seconds: Timeout for all streams together.
-            spare: Number of retries on alternative routes, for paths that have several.
+            streams: The desired number of streams. Fewer, but at least one, are accepted if the device runs out of resources.
+            seconds: The timeout for all streams together.
+            spare: How many times to retry with another pair of local and remote addresses if the peer is unreachable.
         """
         deadline = self._clock.now() + seconds
         self._target_streams = streams
@@ -202,7 +203,10 @@ class ReconnectingLink(NativeLink):
             self._fail(error)
 
     def _redial(self, num_failures: int) -> None:
-        """Connect one stream, and schedule the next attempt until the link has enough of them or the peer is lost."""
+        """Try to reopen one of the link's connections, and schedule another attempt if it still has too few.
+
+        The attempts stop once the peer counts as lost.
+        """
         if not self._continue_redialing():
             return
         with self._lock:

@@ -33,10 +33,11 @@ class LinkSources:
     def __init__(self, sources: Sequence[str]) -> None:
         self._lock = threading.Lock()
         self._sources = sources
-        self._streams: dict[str, str] = {}  # Maps each socket's name in /proc/self/fd to its source address.
+        # The local IP address of each connection, keyed by "socket:[inode]" as /proc/self/fd shows it.
+        self._streams: dict[str, str] = {}
         self._destinations: list[str] = []
-        # Whether a TCP connection is being opened. move_to() clears this when it changes the link's source addresses, which tells
-        # add() that the new connection may use an outdated one.
+        # True while a TCP connection is being opened. It is cleared early if the local addresses to use change meanwhile, so that
+        # add() knows to recheck the new connection's address.
         self._is_connecting = False
 
     def choose(self, stream: int) -> str:
@@ -65,7 +66,8 @@ class LinkSources:
         with self._lock:
             if sources == self._sources:
                 return
-            # List the process's sockets again if a stream has connected since the caller listed them.
+            # ``descriptors`` is the caller's snapshot of this process's sockets. Refresh it if it lacks one of this link's TCP
+            # connections, which may have opened since.
             if not self._streams.keys() <= descriptors.keys():
                 descriptors = _list_descriptors()
             self._forget_closed(descriptors)
@@ -131,7 +133,10 @@ def _list_descriptors() -> dict[str, int]:
 
 
 def _shut_down(fd: int, name: str) -> bool:
-    """Shut down the TCP socket that /proc/self/fd calls ``name``. Return False if ``fd`` no longer refers to that socket."""
+    """Shut down the TCP socket ``fd``, or return False if that descriptor has since been closed or reused.
+
+    ``name`` identifies the expected socket as ``socket:[inode]``, the form that /proc/self/fd shows.
+    """
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, duplicate := os.dup(fd))

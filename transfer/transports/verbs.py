@@ -1,7 +1,8 @@
-"""The RDMA transport: NICs move pages with one-sided operations and no CPU copy.
+"""The RDMA transport: NICs move KV pages with one-sided operations and no CPU copy.
 
-A rail is a queue pair plus a TCP connection. The connection carries the handshake, each grant's rkeys and control messages, and
-its closure signals the peer's death. Region data travels only over the queue pair.
+Each connection to a peer, called a *rail*, consists of a queue pair and a TCP socket. KV travels only over the queue pair. The
+socket carries the handshake, control messages and the rkeys of each transfer's destination blocks. Its closure signals that the
+peer has died.
 """
 
 from __future__ import annotations
@@ -48,9 +49,12 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["RdmaLink", "RdmaTransport"]
 
 _PROBE_SECONDS = 2.0
-"""Timeout for a new rail's test write. It covers the device's retransmissions and leaves time to try another path."""
+"""Timeout for the RDMA write that tests a new queue pair.
+
+It is long enough for the NIC's retransmissions, and short enough to leave time to try another way to reach the peer.
+"""
 _MAX_ATTEMPT = 0xFFFF
-"""The largest value that a handshake can carry as a stream number or as a count of failed attempts."""
+"""The limit of the counters of connection attempts and of failed attempts that an RDMA handshake carries."""
 _MAX_SEARCHES = 2048
 
 
@@ -208,7 +212,7 @@ class _Dialer:
 
     @contextlib.contextmanager
     def _record_failure(self, source: PortGid, destination: PortGid | None) -> Iterator[None]:
-        """Record a connection error as a failure of its RDMA route, if another route might avoid it."""
+        """Record a connection error against this pair of local and remote RDMA addresses, if another pair might work."""
         try:
             yield
         except (ConfigError, InternalError, PeerUnavailableError) as error:

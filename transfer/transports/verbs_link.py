@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 _REVIEW_SECONDS = 2.0
 _UNUSED_SECONDS = 5.0
 _ACTIVE_SECONDS = 120.0
-"""How long after its last transfer a link keeps looking for better routes."""
+"""How long after its last transfer a connection keeps looking for better pairs of local and remote RDMA ports."""
 
 Remote = tuple[int, int, int, bool]
 """A region of the target: (address, size in bytes, rkey, readable)."""
@@ -66,22 +66,24 @@ class _Rail:
     used_at: float  # When this queue pair connected, or was last seen to have delivered data.
     is_draining: bool = False
     is_outdated: bool = False  # Whether this queue pair still works, but is to be replaced with one on a better route.
-    # Whether this host ended the queue pair on purpose, because its local port changed or its route is dead.
+    # Whether this host closed the queue pair on purpose, because the local port changed or can no longer reach the peer's port.
     is_cut: bool = False
-    # When this queue pair's port was first seen down or its route first seen dead, or infinity if neither is so. Delivering data
-    # resets it to infinity. The link closes the queue pair once this state has lasted longer than the NIC would keep
-    # retransmitting.
+    # The time since which this queue pair has seemed broken, because its port is down or its destination is unreachable. It is
+    # infinity for a healthy queue pair, and is reset when data is delivered. The queue pair is closed once it has seemed broken
+    # for longer than the NIC would keep retransmitting.
     suspect_since: float = math.inf
 
 
 class RdmaLink(ReconnectingLink):
     """An outgoing RDMA link, which consists of several *rails*, each a connected queue pair.
 
-    It owns the queue pairs, and closes each once the native link has stopped using it.
-
     A failed rail reconnects on the best available port. When a better port becomes available, the link connects a rail there and
-    then drains one on its worst port. Rail events and bytes sent are recorded in ``uses``. If ``search`` is given, its background
-    route tests also guide the choice among the local ports, which ``list_ports`` returns.
+    then drains one on its worst port. It owns the queue pairs, and closes each once the C++ data plane has stopped using it.
+
+    Args:
+        uses: Collects each local port's connections, failures and bytes sent.
+        search: If given, tests in the background which local ports reach the peer, to help choose among them.
+        list_ports: Returns the local ports.
 
     Attributes:
         peer_port: The name of the peer's port on the newest rail, or "" if the peer does not report it.
@@ -150,10 +152,10 @@ class RdmaLink(ReconnectingLink):
             return self._ports.choose(ways, now)
 
     def _narrow(self, ways: Ways, peer: IPAddress | None, now: float) -> Ways:
-        """Filter the candidate local ports and GIDs (``ways``) for a new queue pair by the known results of their RDMA routes.
+        """Narrow down the local (port, GID) pairs ``ways`` for a new queue pair, based on earlier attempts to reach the peer.
 
-        Candidates that have failed lately are dropped if there are better ones. If the link is starting or has no queue pair
-        left, only those that are likeliest to reach the peer are kept.
+        Pairs that have failed lately are dropped if there are better ones. If the link is starting or has no queue pair left, it
+        needs one urgently, so only the pairs that are likeliest to reach the peer are kept.
         """
         if self._search is None or not self._sources:
             return ways
@@ -212,9 +214,9 @@ class RdmaLink(ReconnectingLink):
             self._cut_dead_rails(now)
 
     def _check_unused_rails(self, search: RouteSearch) -> None:
-        """Schedule a test write on the route of each queue pair that has been idle while the link's others carried data.
+        """Schedule a test write on the network path of each queue pair that was idle while the link's others carried data.
 
-        A fault on such a route would otherwise go unnoticed until a transfer uses it.
+        A fault on such a path would otherwise go unnoticed until a transfer uses it.
         """
         self._count_traffic()
         latest = max((rail.used_at for rail in self._queues.values()), default=0.0)
@@ -223,10 +225,10 @@ class RdmaLink(ReconnectingLink):
                 search.request_test(rail.source, rail.destination)
 
     def _cut_dead_rails(self, now: float) -> None:
-        """Close the link's queue pairs whose route has been known to be dead for as long as their retransmissions would last.
+        """Close the queue pairs whose network path has been known to be down for a full RDMA retransmission timeout.
 
-        A queue pair notices an outage only while it sends. If idle ones stayed open, each would later stall a transfer for one
-        timeout.
+        A queue pair notices an outage only while it sends. If idle ones stayed open, each would later stall a transfer until it
+        timed out.
         """
         if self._search is None:
             return
@@ -370,8 +372,8 @@ class RdmaLink(ReconnectingLink):
                 log.warning("RDMA rail failed %s", shown(port=rail.port, error=work_error(why, self._where)))
             if not (rail.is_draining or self._stopped.is_set() or why is WorkStatus.REM_ACCESS_ERR):
                 self._report_failure(rail, why)
-        # The caller resends recent control messages if this count is not 0. Include the queue pairs that were closed on purpose,
-        # because they can lose such messages too.
+        # A closed queue pair can lose control messages, so the caller resends the recent ones if any has closed. Therefore count
+        # those that were closed on purpose as well as those that failed.
         return len(gone)
 
     def _report_failure(self, rail: _Rail, why: WorkStatus) -> None:

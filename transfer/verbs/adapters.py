@@ -137,7 +137,7 @@ def _choose_first(ways: Ways) -> tuple[Port, Gid]:
 
 class _RailOwner(Protocol):
     def review_rails(self) -> None:
-        """End the incoming RDMA rails that can no longer work, and close those that have ended."""
+        """Disconnect the inbound queue pairs that a local port or address change has broken, and free disconnected ones."""
 
 
 @dataclass(eq=False)
@@ -288,10 +288,12 @@ class Adapters:
         return self._use(*choose(sorted(ways or find_routes(ports, peer), key=order)))
 
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
-        """Choose the local port and GID for an incoming queue pair from ``node``, and return a context manager that yields them.
+        """Choose the local port and GID for an incoming queue pair from ``node``. Return a context manager that yields them.
 
-        A retry should get another local port, so the choice depends on the number of failed attempts in the peer's handshake.
-        kvferry 0.1 does not send that number. For such a peer, the string ``attempt`` seeds a random choice, and must differ in
+        A peer that retries should get another local port, in case the last one was unreachable. The choice therefore depends on
+        how many failed attempts the peer reports.
+
+        Peers that run kvferry 0.1 do not report that, and get a random port. ``attempt`` is the random seed, and must differ in
         each handshake.
         """
         ports = self.require_ports()
@@ -325,7 +327,8 @@ class Adapters:
     def close(self) -> None:
         """Close the devices and release their registrations. Close all links that use them first."""
         self.is_closed = True
-        self.request_scan()  # This wakes the port watcher, whose thread exits once the last pool has closed.
+        # Wake the thread that watches the RDMA ports, so that it can exit if no other block pool still needs it.
+        self.request_scan()
         with self._changing, contextlib.ExitStack() as cleanup, self._lock:
             closing = [*self._opened, *self._retired]
             self._opened = []

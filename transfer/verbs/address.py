@@ -13,7 +13,7 @@ __all__ = ["QueueAddress"]
 MAX_ADDRESSES = 128
 """The maximum number of RDMA addresses that a handshake lists."""
 MAX_TRIALS = 128
-"""The maximum number of routes that one handshake asks a peer to test."""
+"""The maximum number of routes (pairs of a local and a remote RDMA address) that one handshake asks a peer to test."""
 
 
 class PortGid(NamedTuple):

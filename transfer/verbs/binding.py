@@ -19,7 +19,7 @@ from kvferry.transfer.verbs.libibverbs import abi, objects
 __all__ = ["choose_binding", "load"]
 
 _FOLDERS = (
-    "/usr/lib/python3/dist-packages",  # Debian and Ubuntu install system packages here.
+    "/usr/lib/python3/dist-packages",  # Debian and Ubuntu install pyverbs here.
     f"/usr/lib64/python3.{sys.version_info.minor}/site-packages",  # Fedora, RHEL and SUSE install system packages here.
 )
 _CLASSES = {

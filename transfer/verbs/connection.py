@@ -413,9 +413,10 @@ class Queue:
 
 
 def sending_queue(adapter: Adapter, link: str = "") -> Queue:
-    """Create the queue pair of an outgoing rail.
+    """Create a queue pair for sending to a peer.
 
-    Raises ConfigError if the device's send depth or inline limit is too small, besides the errors of :class:`Queue`.
+    Raises ConfigError if the device's send queue depth or inline data limit is too small. Errors from :class:`Queue` pass
+    through.
     """
     queue = Queue(adapter, adapter.port.settings.queue_depth, 1, link)
     capacity = queue.capacity

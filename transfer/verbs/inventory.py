@@ -27,10 +27,12 @@ class _Failure(NamedTuple):
 
 
 class Inventory:
-    """The host's RDMA ports that a pool should use, and their failures to open. One thread updates it, and any may read it.
+    """Tracks which of the host's RDMA ports are configured for KV transfers, and which of them have failed to open.
+
+    One thread updates it, and any thread may read it.
 
     Attributes:
-        selected: The ports of the latest scan that ``settings`` selects, whatever their state.
+        selected: The ports that matched the RDMA ``settings`` when the host was last scanned, including those that are down.
     """
 
     def __init__(self, settings: RdmaSettings) -> None:

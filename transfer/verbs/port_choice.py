@@ -153,7 +153,10 @@ class PortChoice:
         self._backoffs[port] = _Backoff(now, now + seconds, num_periods)
 
     def is_back(self, now: float) -> bool:
-        """Return whether a queue pair should move to another port, which is out of backoff and ranks better or is less loaded."""
+        """Return whether it is time to move a queue pair to a preferred or less loaded RDMA port.
+
+        A port that has failed qualifies only once its backoff period has ended.
+        """
         if self._next_move is None:
             self._next_move = self._find_next_move()
         return now >= self._next_move

@@ -14,7 +14,7 @@ from kvferry.transfer.verbs.device import Port
 __all__ = ["PortUses", "Route"]
 
 Route = tuple[str, str, str]
-"""The peer's node name, the local port, and the peer's port or "" if it is unknown."""
+"""The RDMA path for which statistics are kept: (peer's node name, local NIC port, peer's NIC port or "" if unknown)."""
 
 _MAX_ROUTES = 16384
 
@@ -26,10 +26,11 @@ class _Use(Struct):
 
 
 class PortUses:
-    """Counts active rails, failed rails and bytes sent on each port, across all links. Thread-safe.
+    """Counts the active queue pairs, failed queue pairs and bytes sent on each local RDMA port. Thread-safe.
 
     Attributes:
-        uncounted: Functions that record a link's new traffic. They run when the counts are read, instead of for every transfer.
+        uncounted: Callbacks that each add one connection's recent traffic. They run when the counts are read, so that transfers
+            need not update them.
     """
 
     def __init__(self, ports: Iterable[Port]) -> None:

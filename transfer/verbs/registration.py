@@ -21,10 +21,11 @@ from kvferry.transfer.verbs.libibverbs.abi import IbvMr, load_library
 __all__ = ["register_dma_buf", "register_memory"]
 
 _FIELDS = range(5, 8)
-"""The candidate offsets of the ``ibv_mr`` pointer within a pyverbs MR object, in pointer-sized words.
+"""The offsets, in pointer-sized words, at which a pyverbs MR object may keep its ``ibv_mr`` pointer.
 
-Each candidate is dereferenced in turn until one points to a struct with the MR's lkey and rkey. This assumes, as kvferry's C++
-code does, that the fields tried before the right one are pointers too.
+This module replaces that pointer, so that it can register memory without the GIL. To find it, it dereferences each candidate
+until it reaches a struct with the MR's lkey and rkey. Like kvferry's C++ code, it assumes that the earlier candidates are
+pointers too.
 """
 _SCRATCH = ctypes.create_string_buffer(1)
 

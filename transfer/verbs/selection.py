@@ -105,7 +105,10 @@ def _measure_distance(port: Port, gpu: PciLocation) -> int:
 
 
 def shuffle_key(seed: str, port: Port) -> int:
-    """Return a sort key that orders equal ports differently for each seed, but alike in every process."""
+    """Return a pseudo-random sort key that breaks ties between equally good RDMA ports.
+
+    The order varies with ``seed``, but a given seed produces the same order in every process.
+    """
     # Hash twice, because CRC32 is linear: with one pass, some ports would sort first for more seeds than others.
     return crc32(str(crc32(f"{seed} {port}".encode())).encode())
 
@@ -154,8 +157,9 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The peer's first attempt got the port nearest to our GPU, and failed. Retries go through the ranked ports, indexed
-            # by the failure count. Subtract that first failure, so that they start with the best-ranked port.
+            # The peer is retrying, because it could not connect to the local port nearest to our GPU. The code below uses the
+            # failure counts as indices into the ports in order of preference. Do not count that first failure, or the most
+            # preferred port would be skipped.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
     # Equal port names on both hosts, such as mlx5_0/1, suggest the same rail of the fabric. If the best local port's name differs

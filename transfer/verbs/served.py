@@ -38,11 +38,12 @@ The device's limit on memory windows is divided by this number to get each queue
 
 
 class ServedRail:
-    """An inbound queue pair, and the buffer (mailbox) in which the sender reports its completed writes.
+    """The receiving end of an RDMA connection: a queue pair, and a buffer in which the sender reports completed writes.
 
-    Call ``close`` only after the native endpoint has stopped using both. ``link`` identifies the peer connection whose share of
-    the device's queue pairs this one counts against. Raises OverloadedError if that share is used up, and another KvferryError if
-    the set-up fails.
+    Call ``close`` only after the native transfer code has stopped using both.
+
+    Each link to a peer has a quota of the device's queue pairs, and ``link`` names the link to charge. Raises OverloadedError if
+    its quota is used up, and another KvferryError if the set-up fails.
     """
 
     def __init__(self, way: Way, peer: QueueAddress, link: str = "") -> None:
@@ -84,7 +85,7 @@ class ServedRail:
 
     @property
     def regions(self) -> list[Any]:
-        """The pyverbs MRs of the local regions, indexed by region ID.
+        """The pyverbs memory regions (MRs) of this side's registered buffers, indexed by region ID.
 
         For GPU memory, the entry is instead a list with the (offset, size, address, rkey) of each range that peers may write.
         """
@@ -93,10 +94,10 @@ class ServedRail:
 
     @property
     def key_policy(self) -> tuple[bool, int, int]:
-        """The settings with which the native core gives the sender write access.
+        """The settings with which the C++ extension gives a sender RDMA write access to local memory.
 
-        They are: whether to hand out the rkeys of whole MRs instead of binding memory windows, how many windows to preallocate,
-        and how many windows one transfer's destination may use.
+        They are: whether to hand out the rkeys of whole MRs instead of binding memory windows, how many memory windows to
+        preallocate, and how many one incoming transfer may use.
         """
         settings = self._way.adapter.port.settings
         budget = self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
@@ -116,7 +117,7 @@ class ServedRail:
         return RailInfo(replace(self._queue.address(self._way.gid), is_only_layer=self._way.is_only_layer), mailbox, keys)
 
     def close(self) -> None:
-        """Destroy the queue pair, then deregister the mailbox."""
+        """Destroy the queue pair, then deregister the buffer in which the sender reports its completed writes."""
         self._queue.close()
         if self._registered is not None:
             self._registered.close()

@@ -47,10 +47,11 @@ class Steering:
         return self._has_crossed or now >= self._isolated_until
 
     def record_connection(self, now: float, *, crossed: bool, was_retry: bool) -> None:
-        """Learn from a new connection whether the fabric's rails can reach each other.
+        """Learn from a new RDMA connection whether the fabric carries traffic between rails.
 
-        A connection across rails proves that they can. One that succeeded only as a retry within its rail suggests that they
-        cannot.
+        A rail consists of the ports that have the same name on each host. A connection between two rails (``crossed``) proves
+        that the fabric does. A connection within one rail that follows a failed attempt (``was_retry``) suggests that it does
+        not.
         """
         if crossed:
             self._has_crossed = True
@@ -63,7 +64,11 @@ class Steering:
             self._listeners.add(listener)
 
     def avoid(self, ports: Collection[str], peer: str = "") -> None:
-        """Set the local ports to use only as a last resort toward ``peer``, which names a pool or a sidecar, or is "" for all."""
+        """Make RDMA traffic to ``peer`` use the local ``ports`` only as a last resort.
+
+        ``peer`` is the name of a remote sidecar or of one of its pools, or "" for all peers. The call replaces the ports that
+        were set for it earlier.
+        """
         with self._lock:
             previous = self._avoided.pop(peer, frozenset())
             if ports:

@@ -36,9 +36,10 @@ That limits the CPU time on a host whose interfaces change all the time, such as
 
 
 class PortWatcher:
-    """Tells the pools about changes of the host's RDMA ports.
+    """Watches the host's RDMA ports, and reports changes to each KV pool's set of RDMA devices (``Adapters``).
 
-    Thread-safe. Its thread exists only while it has adapters that are open. ``root`` contains /sys and /proc.
+    Thread-safe. The background thread runs only while at least one such set is open. ``root`` is the directory under which /sys
+    and /proc are read.
     """
 
     def __init__(self, root: Path = Path("/")) -> None:
@@ -55,7 +56,10 @@ class PortWatcher:
         self._has_new_follower = False
 
     def follow(self, adapters: Adapters, settings: RdmaSettings) -> None:
-        """Have ``adapters`` use the ports that ``settings`` selects, as they come and go, until it is closed."""
+        """Keep ``adapters``, a set of open RDMA devices, up to date as the host's ports appear and disappear.
+
+        ``settings`` selects the ports to use. The updates stop when ``adapters`` is closed.
+        """
         ports = None
         # A failed scan of the ports is ignored here, because the watcher's thread will repeat it.
         with contextlib.suppress(OSError, ValueError):
@@ -70,8 +74,8 @@ class PortWatcher:
                 self._wake_fd = wake_fd
                 self._peers = KnownPeers()
             adapters.follow(settings, self._peers, self._request_scan)
-            # Give `adapters` the host's RDMA ports now instead of waiting for the background scan, so that it can immediately
-            # explain why a port is unused.
+            # Pass the host's RDMA ports to the new subscriber now. It could otherwise not report why a port is unused until the
+            # background thread has scanned them.
             if ports is not None:
                 adapters.update(ports)
             self._followers.append(adapters)
@@ -85,9 +89,9 @@ class PortWatcher:
                 os.eventfd_write(self._wake_fd, 1)
 
     def _list_followers(self) -> tuple[list[Adapters], bool]:
-        """Return the subscribed :class:`Adapters` that are still open, and whether one has subscribed since the last call.
+        """Return the open subscribers to RDMA port changes, and whether any has subscribed since the last call.
 
-        If the list is empty, the watcher's thread must exit.
+        Each subscriber is one KV pool's set of RDMA devices. If none is left, the watcher's thread must exit.
         """
         with self._lock:
             self._followers = [each for each in self._followers if not each.is_closed]
@@ -107,7 +111,7 @@ class PortWatcher:
                     break
                 try:
                     self._update(followers, scanner, has_event=has_event, has_new=has_new)
-                except Exception:  # The thread must survive, because it serves every pool.
+                except Exception:  # Keep running, because this one thread watches the RDMA ports for all KV pools.
                     log.exception("unexpected error while following the RDMA ports")
                 has_event = _wait(wake_fd, events, scanner.paused_until)
         os.close(wake_fd)

@@ -134,11 +134,17 @@ class Client(BaseClient):
         return self._get_values_into(keys, outs, retention_seconds, timeout).result()
 
     def lookup_value(self, key: str | bytes, *, timeout: float | None = None) -> int | None:
-        """Prefetch a value from disk or peers into the sidecar's memory. Return its size in bytes, or None on a miss."""
+        """Return the size in bytes of the data that :meth:`put_value` stored under ``key``, or None on a miss.
+
+        If the data is on disk or on a peer, this also prefetches it into the sidecar's memory.
+        """
         return self._lookup_values([key], timeout).result()[0]
 
     def lookup_values(self, keys: Keys, *, timeout: float | None = None) -> list[int | None]:
-        """Prefetch values from disk or peers into the sidecar's memory. Return the sizes in bytes, with None for a miss."""
+        """Return the size in bytes of the byte string stored under each key, or None for a miss.
+
+        Those that are on disk or on a peer are also prefetched into the sidecar's memory.
+        """
         return self._lookup_values(keys, timeout).result()
 
     def delete_value(self, key: str | bytes, *, timeout: float | None = None) -> bool:
@@ -146,7 +152,10 @@ class Client(BaseClient):
         return self._delete_values([key], timeout).result()[0]
 
     def delete_values(self, keys: Keys, *, timeout: float | None = None) -> list[bool]:
-        """Remove values from this sidecar's memory and disk, and return for each key whether the sidecar had any of it."""
+        """Delete the key-value entries ``keys`` from this sidecar's memory and disk.
+
+        Return for each key whether the sidecar had stored its value, even in part.
+        """
         return self._delete_values(keys, timeout).result()
 
     def register(
@@ -182,7 +191,10 @@ class Client(BaseClient):
 
     @contextmanager
     def open_weights(self, handle: str, *, timeout: float | None = None) -> Iterator[Weights]:
-        """Fetch complete weights and yield them without a further copy, for a loader that shards or converts them."""
+        """Fetch the model weights that were published as ``handle``, and yield them without copying them into a state dict.
+
+        Use this in a loader that shards or converts the weights itself.
+        """
         with self._open_weights(handle, timeout) as job:
             yield job.result()
 

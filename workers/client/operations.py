@@ -50,8 +50,9 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-# The default block size for the byte strings (values) that clients store. Do not change it. It is hashed into the values' keys,
-# so stored values would no longer be found. A value's key at this size also serves as its ID across pools with other block sizes.
+# The default size of the blocks in which clients store byte strings. Do not change it: the size is hashed into the block keys, so
+# existing data would no longer be found. Even pools with another block size use this one to compute a byte string's ID, so that
+# the ID is the same in all pools.
 _VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
@@ -60,12 +61,13 @@ _serving: set[BaseClient] = set()
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """The description of an engine that its connector asks the sidecar to announce to routers.
+    """The description of an inference engine that its sidecar announces to routers.
 
     Attributes:
-        kind: The router backend that speaks the engine's API.
-        model: The name that requests use. By default, that of the spec.
-        count_requests: Returns the number of unfinished requests, for which a drain waits. It runs on the client's thread.
+        kind: The name of the router backend that speaks the engine's API.
+        model: The model name that requests use. It defaults to the model name in the KV cache's fingerprint.
+        count_requests: Returns the number of unfinished requests, so that a drain can wait for them. It runs on the kvferry
+            client's thread.
     """
 
     kind: str = "client"
@@ -463,10 +465,10 @@ def _view_cache(spec: KVSpec, cache: KV) -> KVTensors | GroupedCache:
 
 
 def _count_slots(layout: Layout, staging_bytes: int | str, num_blocks: int) -> int:
-    """Return how many host staging slots, of one block each, to allocate within ``staging_bytes``.
+    """Return how many KV blocks the host staging buffer should hold, within a budget of ``staging_bytes``.
 
-    The result is capped at MIN_SLOTS * ``num_blocks``. One transfer may use 1 / MIN_SLOTS of the slots, a limit that prevents
-    deadlock, so at that cap it can already carry the whole cache.
+    To prevent deadlock, one transfer may use only 1 / MIN_SLOTS of the buffer. No transfer exceeds the KV cache's ``num_blocks``,
+    so the result is capped at MIN_SLOTS times that.
     """
     try:
         num_slots = parse_size(str(staging_bytes)) // layout.block_bytes

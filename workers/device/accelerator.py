@@ -245,10 +245,11 @@ def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
 
 
 class _Bands(NamedTuple):
-    """The gather indices for a KV block's *bands*: equally sized parts of the block that are each contiguous in host memory.
+    """The indices with which a gather kernel collects a KV block from the device cache, for a copy to host memory.
 
-    If the host pool keeps each block contiguous, there is one band. The gather kernel views the whole device cache as one 2-D
-    tensor, in which row ``r`` of band ``i`` of block ``b`` has the index ``rows[0, i, 0, r] + b * rows[1, i, 0, r]``.
+    In host memory, a block consists of one or more contiguous parts of equal size, called *bands*. The kernel views the whole
+    device cache as one 2-D tensor. ``rows[0]`` lists the tensor rows of each band of block 0, and ``rows[1]`` has their strides
+    from one block to the next.
     """
 
     rows: Indices
@@ -333,7 +334,7 @@ def _copy_buffer(
                 target.copy_(source, non_blocking=is_contiguous)
 
 
-# Many gather plans are memoized, because a client that sends KV layer by layer needs a separate plan for each layer.
+# This LRU cache is large, because a client that sends KV layer by layer needs a separate entry for each layer.
 @lru_cache(256)
 def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
     """Plan how one gather kernel can read all layers' pages, by viewing the whole GPU cache as a single 2-D byte tensor.

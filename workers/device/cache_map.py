@@ -23,13 +23,13 @@ __all__ = ["CacheMap", "Pieces", "find_addresses", "join_allocations", "map_cach
 
 
 class Pieces(NamedTuple):
-    """The byte ranges that, joined in order, present a KV cache's scattered memory as one linear pool.
+    """Maps a KV cache's separate memory allocations into one linear address space, so that transfers see one pool.
 
-    Range ``i`` has ``sizes[i]`` bytes. It lies at ``offsets[i]`` in the pool, and at ``starts[i]`` in allocation number
+    Piece ``i`` has ``sizes[i]`` bytes. It lies at ``offsets[i]`` in the address space, and at ``starts[i]`` in allocation number
     ``allocations[i]``.
 
-    Two ranges of KV are never adjacent in the pool, because a part of an extra block, which holds test data, lies between them.
-    So a transfer that merges adjacent KV into one copy never spans two ranges.
+    Transfers merge adjacent KV into one copy, but such a copy never spans two pieces. That is because the pieces of KV are
+    separated by parts of a spare block, which is used only to test transfers.
     """
 
     offsets: Indices
@@ -40,13 +40,15 @@ class Pieces(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CacheMap:
-    """Maps the arrays ``pages`` of a KV cache to one linear address space (a virtual pool), for RDMA and NIXL transfers.
+    """Presents a KV cache's scattered device memory as one linear address space, for RDMA and NIXL transfers.
 
     Attributes:
-        layout: The layout of the pool, with the axis order that the cache has in memory.
-        allocations: A flat uint8 array for each allocation of the device. The last is an extra block with known bytes, which
+        layout: The KV layout of that address space, with the axis order that the cache has in memory.
+        allocations: A flat uint8 array for each device memory allocation. The last is an extra block with known bytes, which
             peers read to test a transfer path.
-        addresses: The address of each contiguous byte range in ``pieces``.
+        pieces: The contiguous byte ranges that make up the address space.
+        addresses: The memory address of each of those ranges.
+        pages: The KV cache's arrays.
     """
 
     layout: Layout
@@ -140,9 +142,10 @@ def _list_orders(layout: Layout, is_split: bool) -> Iterator[tuple[Axis, ...]]:
 
 
 def _find_bands(pages: Sequence[DevicePages], pool: Layout, is_split: bool) -> list[_Band]:
-    """Group the KV arrays ``pages`` into contiguous memory ranges (bands), in which arrays are interleaved block by block.
+    """Return the contiguous memory ranges (bands) that the KV cache's arrays, ``pages``, occupy.
 
-    Returns an empty list if the arrays' actual addresses and strides do not match the layout ``pool``.
+    Arrays that are interleaved block by block share one range. The result is empty if the arrays' addresses and strides do not
+    match the expected layout, ``pool``.
     """
     if is_split:
         stride = pool.strides[Axis.BLOCK]

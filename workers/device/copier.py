@@ -22,10 +22,11 @@ __all__ = ["Copier", "finish_copy"]
 
 
 class Copier:
-    """Runs one copy at a time in each direction. Thread-safe.
+    """Copies KV pages between GPU and host memory in the background, one copy at a time in each direction. Thread-safe.
 
-    The caller must keep a copy's blocks and slots until its future is done. The future can be cancelled until the copy starts.
-    It fails with InternalError if the copy is invalid or the device fails. Submitting it binds the calling thread to the device.
+    Submitting a copy returns a future, and makes ``device`` the calling thread's current device. The caller must keep the source
+    and destination allocated until the future is done. The future can be cancelled until the copy starts. It fails with
+    InternalError if the copy is invalid or the device fails.
     """
 
     def __init__(self, device: Device) -> None:

@@ -59,7 +59,10 @@ class PageArray:
 
 
 def view_pages(memory: Any, layout: Layout) -> list[Any]:
-    """Return each layer's pages in the pool at the start of ``memory``. Layer and block must be its outermost axes."""
+    """Return one array view per layer of the KV pool that begins at the first byte of ``memory``.
+
+    The two outermost axes of ``layout`` must be layer and block.
+    """
     return [PageArray(*location).view(memory, layout.blocks) for location in layout.locate_pages()]
 
 
@@ -106,10 +109,14 @@ class Rows(NamedTuple):
 def find_rows(
     device: Indices, host: Indices, sizes: Indices, strides: Indices, chunk_bytes: int
 ) -> tuple[list[Rows], npt.NDArray[np.bool_]]:
-    """Find runs of evenly spaced byte ranges that one 2-D copy can move. Return them, and a mask of the remaining ranges.
+    """Group the byte ranges of a host-GPU copy, so that one 2-D memcpy can move each group of evenly spaced ranges.
 
-    On the host, a run's spacing must be one of ``strides``, and the run must stay within one separately pinned chunk of
-    ``chunk_bytes``. Each input range must already lie within one chunk.
+    Return the groups, and a mask of the ranges that are in no group.
+
+    Args:
+        strides: The allowed distances in bytes between a group's ranges in host memory.
+        chunk_bytes: Host memory is pinned in separate chunks of this size. No group crosses a chunk boundary, and no input range
+            may cross one.
     """
     steps = np.diff(host)
     continues = (np.diff(device) == sizes[:-1]) & (np.diff(sizes) == 0) & (np.diff(host // chunk_bytes) == 0)
@@ -155,9 +162,10 @@ class PageCopy:
                     raise ValueError(f"a {name} is out of range")
 
     def measure(self) -> Geometry:
-        """Return the addresses, strides and lengths of the copy's arrays. The result is cached for as long as they exist.
+        """Return the addresses, strides and lengths of the device and host arrays between which pages are copied.
 
-        Raises ValueError if a device array and its host array differ in page size.
+        The result is cached until one of the arrays is freed. Raises ValueError if a device array and its host array differ in
+        page size.
         """
         arrays = (*self.device, *self.host)
         key = tuple(map(id, arrays))
@@ -192,8 +200,8 @@ def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:
         described.append((*locate_array(pair[0])[:2], *locate_array(pair[1])[:2], pair[1].shape[1]))
     # Intel XPU addresses exceed the range of int64, so they are wrapped around.
     table = (np.array(described, object) % (1 << 64)).astype(np.uint64).view(np.int64)
-    # Merge an array's page with the previous array's into one byte range if, on both the device and the host, it has the same
-    # stride and starts where the previous page ends.
+    # To need fewer copies, merge consecutive KV arrays whose pages lie back to back with the same stride, both on the device and
+    # on the host.
     firsts = np.flatnonzero(np.append(True, (np.diff(table[:, :4], axis=0) != table[:-1, 4:] * (1, 0, 1, 0)).any(axis=1)))
     spans = Spans._make([*table[firsts, :4].T, np.add.reduceat(table[:, 4], firsts)])
     return Geometry(spans, min(map(len, device)), min(map(len, host)))
@@ -221,7 +229,10 @@ def choose_pool_layout(layout: Layout, num_slots: int, *, is_exported: bool = Fa
 
 
 def view_slots(memory: Bytes, pool_layout: Layout, *, split_tensors: bool) -> list[Bytes]:
-    """Return an array ``[slots, page_bytes]`` for each layer, or with ``split_tensors`` for each layer's K and V."""
+    """View a host pool's ``memory`` as one byte array per layer, with one row for each block (slot) of the pool.
+
+    With ``split_tensors``, each layer's K and V get separate arrays.
+    """
     if not split_tensors:
         return view_pages(memory, pool_layout)
     layers = range(pool_layout.layers)

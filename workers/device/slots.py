@@ -1,14 +1,18 @@
-"""Leases the slots of a staging pool without deadlock. A slot holds one block. Pure (no I/O).
+"""Allocates the host buffers (slots) that stage KV transfers, without deadlock. A slot holds one block. Pure (no I/O).
 
-A receiver holds slots while it waits for a sender, which may need slots in another pool. Three rules keep such waits acyclic:
+A receiver occupies slots while it waits for a sender, which may itself be waiting for slots in its own pool. Three rules prevent
+circular waits.
 
-- A lease is granted whole. One that has to wait covers at most a quarter of the pool, so longer prompts move in segments.
-- A prefetch copies KV to slots before a peer requests it. Receives and prefetches together leave a quarter to sends, and
-  prefetches leave another quarter to receives. A rank that only prefills keeps no quarter for receives. If it is asked to receive
-  after all, it refuses until prefetches have freed that quarter.
-- Callers take a send lease only when the receiver has room and the kernels that compute the KV are queued, so the send ends
-  without another lease. They take a receive lease only for blocks that every sender can supply without another prefill step, and
-  end it without waiting for other ranks or segments.
+First, an allocation (lease) gets all its slots at once. One that has to wait covers at most a quarter of the pool, so longer
+prompts are transferred in chunks.
+
+Second, a quarter of the pool is reserved for sends. Prefetches, which copy KV to slots before a peer requests it, must leave
+another quarter for receives. A rank that only prefills omits that second reserve. If it is asked to receive after all, it refuses
+until that quarter is free.
+
+Third, callers allocate only for work that can finish without more slots. A sender allocates once the receiver has room and the
+kernels that compute the KV are queued. A receiver allocates only for blocks that need no further prefill step, and frees the
+slots without waiting for other ranks or chunks.
 """
 
 from __future__ import annotations
@@ -25,12 +29,15 @@ class Purpose(Enum):
     SEND = auto()
     RECEIVE = auto()
     PREFETCH = auto()
-    """The slots hold blocks that were copied to the host before a peer requested them. Such a lease may last indefinitely."""
+    """The staging slots hold KV that was copied from the GPU before a peer requested it. They may be held indefinitely."""
 
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """A claim on ``num_slots`` slots. ``slots`` is empty before it is granted and after it is released."""
+    """A reservation of ``num_slots`` slots of staging memory, each of which holds one KV block.
+
+    ``slots`` lists the assigned slots. It is empty while the reservation waits for free ones, and after its release.
+    """
 
     purpose: Purpose
     num_slots: int
@@ -38,13 +45,14 @@ class Lease:
 
 
 class SlotTable:
-    """Leases the slots of a host staging pool in arrival order.
+    """Allocates the slots of a host staging pool to KV transfers, in arrival order. Each slot holds one block.
 
-    Receives and prefetches may use only part of the pool. A send overtakes those that wait because they have reached that limit.
+    To prevent deadlock, a quarter of the pool is reserved for sends. A send may therefore overtake a receive that is waiting for
+    room in the rest of the pool.
 
     Attributes:
-        expects_receives: Whether slots are kept free for receives. If this is cleared, call :meth:`reserve_for_receives` before
-            requesting a receive lease.
+        expects_receives: Whether another quarter is reserved for receives. If this is False, call :meth:`reserve_for_receives`
+            before requesting slots for a receive.
 
     Raises:
         ValueError: The pool has fewer than :data:`MIN_SLOTS` slots.
@@ -56,7 +64,7 @@ class SlotTable:
         self.num_slots = num_slots
         self.max_lease = num_slots // MIN_SLOTS
         self.expects_receives = True
-        self._free = list(range(num_slots))  # Free slots are kept sorted, so that leases tend to be contiguous.
+        self._free = list(range(num_slots))  # Kept sorted, so that the staging slots of one allocation tend to be contiguous.
         self._num_used = dict.fromkeys(Purpose, 0)
         self._waiting: dict[Lease, None] = {}
 
@@ -65,7 +73,10 @@ class SlotTable:
         return len(self._free)
 
     def reserve_for_receives(self) -> bool:
-        """Reserve a quarter of the staging pool for receives. Return False while prefetched KV still occupies some of it."""
+        """Reserve a quarter of the host staging pool for incoming KV, and return whether that space is available yet.
+
+        It may still hold outgoing KV that was copied to the host before a peer requested it.
+        """
         self.expects_receives = True
         return self._num_used[Purpose.PREFETCH] <= self.num_slots - 2 * self.max_lease
 
@@ -75,10 +86,13 @@ class SlotTable:
         return 0 if self._waiting else min(quota, len(self._free))
 
     def request(self, purpose: Purpose, num_slots: int) -> Lease:
-        """Return a lease that gets its slots now or in a later :meth:`release`. A PREFETCH lease gets them now or not at all.
+        """Request ``num_slots`` slots of the host staging pool, and return the reservation (lease).
+
+        If the slots are not available now, the lease stays empty until other leases release theirs. A lease for prefetching does
+        not wait, and stays empty for good.
 
         Raises:
-            ValueError: ``num_slots`` is not between 1 and ``max_lease``. A receive may be larger if it can be granted at once.
+            ValueError: ``num_slots`` is not between 1 and ``max_lease``. A lease for receiving may be larger if it need not wait.
         """
         if not 0 < num_slots <= max(self.max_lease, self.count_receivable() if purpose is Purpose.RECEIVE else 0):
             raise ValueError(f"a lease must have 1 to {self.max_lease} slots, got {num_slots}")
@@ -90,7 +104,10 @@ class SlotTable:
         return lease
 
     def release(self, lease: Lease) -> list[Lease]:
-        """Free a lease's staging slots, or cancel it if it is still waiting. Return the waiting leases that now get slots."""
+        """End ``lease``, a request for staging slots: free its slots, or cancel it if it is still waiting for them.
+
+        Return the waiting requests that get their slots as a result.
+        """
         self._waiting.pop(lease, None)
         self._num_used[lease.purpose] -= len(lease.slots)
         self._free += lease.slots
@@ -104,8 +121,9 @@ class SlotTable:
         for lease in self._waiting:
             if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
                 continue
-            # Too few free slots make this lease and all later ones wait, which cannot deadlock. The quota check above ensures
-            # that the missing slots are held by outgoing transfers, and those finish without needing more slots.
+            # If too few staging slots are free, this request for slots and all later ones wait. That cannot deadlock: the quota
+            # on receives and prefetches ensures that the missing slots are held by sends, which finish without needing more
+            # slots.
             if lease.num_slots > len(self._free):
                 break
             lease.slots = tuple(self._free[: lease.num_slots])

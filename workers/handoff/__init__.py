@@ -1,14 +1,19 @@
-"""The half of the hand-off engine that runs in an engine's ranks. vLLM, SGLang and ``Client`` share it.
+"""The part of a KV hand-off that runs in an inference engine's ranks. vLLM, SGLang and ``Client`` share it.
 
-The sidecar's half is :mod:`kvferry.transfer.exchange`. Read ``engine`` first; ``docs/design/handoffs.md`` follows one hand-off
-through both halves.
+The sidecar's part is :mod:`kvferry.transfer.exchange`. Read ``engine`` first; ``docs/design/handoffs.md`` follows one hand-off
+through both parts.
 
-A prefill rank makes an *offer* of a prompt's KV, and *promises* blocks once it can supply them without another prefill step. A
-decode rank, the *reader*, runs a *load* from its *sources*. It *watches* for promises, and then gives *credit*: room for some of
-the blocks, which a *fill* message asks its sidecar to receive. A GPU's KV is *staged*: downloaded to and uploaded from *slots* of
-the sidecar's shared memory, the *arena*, in *segments* of many blocks.
+A prefill rank makes a prompt's KV available (an *offer*). It announces (*promises*) blocks once it can supply them without
+another prefill step.
 
-An adapter calls the ``sender`` and ``receiver`` of an ``engine``, which post messages over a ``link`` to the sidecar. Only
-``memory`` knows where the KV lives. ``credits`` divides a load into segments, ``routes`` maps decode ranks to prefill ranks, and
-``packing`` serves caches that do not line up block by block. ``direct`` adds the paths from device to device.
+A decode rank (the *reader*) fetches that KV (a *load*) from one or more prefill ranks (its *sources*). It waits (*watches*) for
+blocks to be announced, and reserves room for some of them (*credit*). It then sends a *fill* message, which asks its sidecar to
+receive them.
+
+KV on a GPU is *staged*, or copied through buffers (*slots*) in the sidecar's shared memory (the *arena*). It travels in batches
+of many blocks (*segments*).
+
+The entry points are ``sender`` and ``receiver``, which talk to the sidecar through ``link``. Only ``memory`` knows where the KV
+lives. ``credits`` divides a load into segments, and ``routes`` maps decode ranks to prefill ranks. ``packing`` serves caches that
+do not line up block by block, and ``direct`` adds GPU-to-GPU transfers.
 """

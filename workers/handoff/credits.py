@@ -34,9 +34,10 @@ class Credit(Struct, frozen=True):
 
     Attributes:
         cargo: The destination of the batch in the decode rank's KV cache.
-        before: The prompt's earlier blocks. They lead the block table that the sender gets, so that tokens keep their positions.
-        has_segments: Whether the batch arrives in several chunks, so that its upload to the GPU can start after the first.
-        on_metadata: Called with the sender's metadata, such as the first token, if the response has any.
+        before: The prompt's blocks that precede this batch. They are prepended to the block table that the sender gets, so that
+            the table starts at the prompt's first token.
+        has_segments: Whether the batch arrives in several chunks, so that copying to the GPU can start after the first chunk.
+        on_metadata: Called with any metadata that the sender attaches, such as the first generated token.
     """
 
     cargo: Payload
@@ -51,9 +52,9 @@ class Credit(Struct, frozen=True):
         return self.sources[0][1].view
 
     def with_offset(self) -> Credit:
-        """Return a copy of this batch that gives its position in the prompt as an offset, instead of listing earlier blocks.
+        """Return a copy of this batch of a KV load that only counts the prompt's earlier blocks, instead of listing them.
 
-        That saves the prefill and decode sidecars from decoding and checking the list.
+        Either form tells the sender where in the prompt the batch starts, but a list costs both sidecars time to parse and check.
         """
         if not len(self.before):
             return self
@@ -66,10 +67,11 @@ class Credits(Protocol):
     def is_spent(self) -> bool: ...
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
-        """Return the next part of the load to request, or None if the prefill ranks cannot supply one yet.
+        """Return the next batch of KV blocks to request from the prefill ranks, or None if they cannot supply one yet.
 
-        ``promised`` has the number of blocks that they can supply in each cache group, or is None if they can supply all.
-        ``num_receivable`` staging slots can be leased without waiting.
+        Args:
+            promised: How many blocks the prefill ranks can supply so far in each KV cache group. None means all blocks.
+            num_receivable: How many slots of the host staging buffer are available now to receive blocks.
         """
 
 
@@ -78,13 +80,16 @@ class PartlyDirectCredits(Credits):
 
     @abstractmethod
     def list_whole(self) -> list[Credit]:
-        """Return one batch for each set of cache arrays that can be transferred device to device."""
+        """Return the parts of this KV load that can go directly from GPU to GPU, without staging in host memory.
+
+        Each part covers the KV tensors that have the same cache group and layout.
+        """
 
     @abstractmethod
     def skip_whole(self, credit: Credit) -> None:
-        """Mark the cache arrays in the batch ``credit`` as received by RDMA or NIXL, so that they are not requested again.
+        """Record that ``credit``, one batch of this KV load, has already arrived GPU to GPU and must not be requested again.
 
-        Call this before the first call of :meth:`take`, which plans the remaining transfers through host memory.
+        Call this before the first :meth:`take`, which plans how the rest of the KV is transferred through host memory.
         """
 
     @abstractmethod
@@ -96,11 +101,11 @@ class PartlyDirectCredits(Credits):
 
 
 def choose_segment(memory: Memory, num_blocks: int) -> int:
-    """Return how many of a transfer's ``num_blocks`` to stage in host memory at a time, or 0 if the cache needs no staging.
+    """Return how many of a transfer's ``num_blocks`` to stage in host memory per batch, or 0 if no staging is needed.
 
-    Each such segment costs Python time in the prefill and decode sidecars, which is scarce because one sidecar process serves all
-    of a host's ranks. Segments therefore grow with the prompt, to keep their number at MAX_CREDITS if the staging pool allows.
-    The price is a longer GPU upload of the last segment, which no network transfer overlaps.
+    Each batch costs CPU time in both sidecars, which is scarce because one Python process serves all of a host's ranks. Longer
+    prompts therefore get larger batches, as far as staging memory allows, so that there are no more batches than may be in flight
+    at once (MAX_CREDITS). The price is a longer GPU upload of the last batch, which no network transfer overlaps.
     """
     return max(memory.max_blocks, min(memory.max_lease, -(-num_blocks // MAX_CREDITS)))
 
@@ -108,10 +113,13 @@ def choose_segment(memory: Memory, num_blocks: int) -> int:
 class BlockCredits:
     """Divides the blocks that a decode rank must receive into batches (credits) to request from the prefill ranks.
 
-    A batch has all blocks that are ready if they fit into the free staging slots and into ``max_credit``, the prefill sidecars'
-    limit per request. Otherwise it has at most ``max_blocks``. If ``max_blocks`` is 0, batches are unbounded.
+    One batch takes all blocks that are ready to send, if they fit into the free staging slots in host memory.
 
-    The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group.
+    Args:
+        sources: The prefill ranks, each with the request to send to it. The requests say how many blocks the decode rank has
+            cached, and how many it lacks.
+        max_blocks: The maximum size of a batch when the ready blocks do not fit into one. 0 removes all size limits.
+        max_credit: The maximum number of blocks that a prefill sidecar accepts in one request.
     """
 
     def __init__(self, blocks: Blocks, sources: Sources, max_blocks: int, max_credit: int = MAX_BLOCKS) -> None:
@@ -123,8 +131,8 @@ class BlockCredits:
         self._num_left = len(blocks) - request.num_cached
         self._bounds = list(accumulate(request.num_missing or (self._num_left,), initial=request.num_cached))
         self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
-        # In a hand-off between Python clients, each batch's destination block table lists only that batch's blocks, and not the
-        # prompt's earlier ones. Senders that run earlier kvferry versions expect that.
+        # The receiver requests KV in batches, each with a list of destination blocks. Between Python clients, that list starts at
+        # the batch's first block instead of the prompt's, because senders that run earlier kvferry releases expect that.
         self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
 
@@ -133,7 +141,10 @@ class BlockCredits:
         return not self._num_left
 
     def get_whole(self) -> Credit:
-        """Return all blocks that the decode rank lacks as one batch, for a device-to-device transfer, which needs no staging."""
+        """Return all blocks that the decode rank lacks as a single batch.
+
+        This is for GPU-to-GPU transfers. They bypass the host staging buffer, so they need not be split to fit into it.
+        """
         first = self._bounds[0]
         return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
 
@@ -160,9 +171,9 @@ class BlockCredits:
         return Credit(self._blocks[first:end], end - first, sources, before, has_segments)
 
     def _find_promised(self, promised: Sequence[int] | None) -> tuple[int, int]:
-        """Return the first range of blocks that the prefill ranks can supply and that has not been requested.
+        """Return the next range [first, end) of blocks that the prefill ranks have ready and this rank has not requested.
 
-        It may span cache groups, or be empty.
+        The blocks of all KV cache groups are numbered consecutively, so the range may span groups. It may also be empty.
         """
         first = end = -1
         for group, cursor in enumerate(self._cursors):
@@ -175,10 +186,9 @@ class BlockCredits:
         return first, end
 
     def _number_requests(self, first: int, has_segments: bool) -> Sources:
-        """Return the requests to the prefill ranks for the next batch of blocks, with the batch's sequence number.
+        """Build the requests that ask the prefill ranks for the next batch of blocks, and give the batch a sequence number.
 
-        A prefill rank whose KV is not needed gets a request only with the first batch, which tells it that this rank reads
-        nothing.
+        A prefill rank whose KV is not needed is told so with the first batch, and is left out of later ones.
         """
         number = self._number
         self._number = self._number + 1

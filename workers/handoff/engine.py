@@ -1,4 +1,4 @@
-"""One rank's hand-off engine: its sender and receiver, and their link to the sidecar's current session."""
+"""Sends and receives one rank's KV hand-offs, and connects the sender and receiver to the rank's sidecar."""
 
 from __future__ import annotations
 
@@ -34,11 +34,15 @@ log = logging.getLogger(__name__)
 
 
 class HandoffEngine:
-    """Sends and receives one rank's KV: device to device on the ``direct`` paths if possible, else through the sidecar's pool.
+    """Sends and receives one rank's KV: GPU to GPU if possible, and otherwise through the sidecar's pool in host memory.
 
-    ``memory`` gives access to the KV cache, and ``layout`` describes the pool. Call the methods of ``sender`` and ``receiver``
-    with :attr:`run`, from any thread. Inside ``with engine.batch``, they are deferred to the end of the block, and cost one write
-    to the sidecar.
+    Any thread may call a method of ``sender`` or ``receiver`` by passing it to :attr:`run`. Inside ``with engine.batch``, such
+    calls are deferred until the ``with`` statement ends, so that their messages reach the sidecar in one write.
+
+    Args:
+        memory: Gives access to the rank's KV cache.
+        layout: The layout of the sidecar's pool.
+        direct: The GPU-to-GPU transports that this rank can use, if any.
     """
 
     def __init__(
@@ -69,17 +73,17 @@ class HandoffEngine:
             direct.on_lent = partial(self.run, self._add_exports)
 
     def list_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
-        """Return the gRPC handlers with which this rank answers peers' hand-off RPCs itself.
+        """Return the gRPC handlers with which this rank answers the hand-off RPCs that its sidecar forwards from peers.
 
-        They are a fallback: normally the sidecar answers those RPCs, and does not forward them to the rank.
+        They are only a fallback, because the sidecar normally answers those RPCs itself.
         """
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
-        """Open the channel for this rank's hand-off messages to its sidecar, and return it for :meth:`use`.
+        """Connect this rank to its sidecar for hand-off messages, and return the connection to pass to :meth:`use`.
 
-        Call this only on the event loop. If ``pool_dir`` is None or the sidecar is from a release without that channel, the
-        result is a slower substitute, which does the sidecar's part in this process and answers peers' hand-off RPCs itself.
+        Call this only on the event loop. If the socket directory ``pool_dir`` is None, or the sidecar is too old to accept the
+        connection, a slower fallback is returned. With it, this process coordinates hand-offs and answers its peers' RPCs itself.
         """
 
         def end_session() -> None:

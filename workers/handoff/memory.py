@@ -30,7 +30,7 @@ _MAX_SEGMENT_BYTES = 128 << 20
 Blocks: TypeAlias = Sequence[int] | Indices
 """Block IDs: a flat sequence that applies to all layers, or an array ``[layers, blocks]``."""
 Payload: TypeAlias = Blocks | Callable[[Bytes, Sequence[int]], list[PageCopy]]
-"""The contents of leased staging slots: block IDs, or a function that returns the copies that pack data into the slots."""
+"""The data to pass through host staging buffers: KV block IDs, or a function that lists the memory copies to perform."""
 Copies: TypeAlias = list[Future[None]]
 
 
@@ -55,12 +55,12 @@ class Memory(Protocol):
         """
 
     def reserve_for_receives(self) -> bool:
-        """Keep staging slots free for a load. Return False if KV that waits to be sent still occupies too many of them."""
+        """Reserve part of the staging buffer for incoming KV. Return False while outgoing KV still occupies some of that part."""
 
     def count_receivable(self) -> int:
-        """Return how many staging slots an incoming transfer could get now without waiting.
+        """Return how many staging slots (host buffers for KV blocks) an incoming transfer could get without waiting.
 
-        This may exceed ``max_lease``, which limits only the requests for slots that have to wait.
+        The result may exceed ``max_lease``, the most slots that one transfer may wait for.
         """
 
     def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
@@ -116,19 +116,22 @@ class _HostCopier(HostDevice):
 
 
 class StagedMemory:
-    """A KV cache whose hand-offs are copied through a staging pool in the sidecar's shared memory. ``layout`` is the pool's.
+    """A KV cache whose hand-offs are copied through a staging pool in the sidecar's shared memory.
 
-    Staging slots that are in use stay reserved across a reconnect to the sidecar. The new session may map the same memory, and
-    must not reuse a slot that an earlier copy still accesses.
+    Staging slots that are in use stay reserved across a reconnect to the sidecar, because the pool may keep the same memory and
+    an earlier copy may still access them.
 
     Args:
         pages: The cache's arrays: one per layer, or separate K and V arrays for each layer.
-        check: Called with the pool's page arrays and the slots before each upload. It may raise KvferryError.
+        layout: The layout of the staging pool.
+        check: Validates received KV before it is copied into the cache, given the pool's arrays and the slots to copy. It may
+            raise KvferryError.
         has_device: Whether ``copier`` serves an accelerator. If so, a second copier is created for any arrays that the engine
             keeps in host memory, as HiSparse does.
 
     Attributes:
-        in_place: Set it to ON_DEVICE while the sidecar has the cache registered for GPUDirect.
+        in_place: None if blocks must be staged. The caller sets it to ``PageState.ON_DEVICE`` while the sidecar can read the
+            cache directly through GPUDirect.
     """
 
     def __init__(
@@ -224,7 +227,10 @@ def is_on_device(pages: DevicePages) -> bool:
 
 
 def when_copied(copies: Copies, on_end: Callable[[KvferryError | None], None], first: int = 0) -> None:
-    """Call ``on_end`` with the first error, on any thread, once all copies have stopped. A cancelled copy has no error."""
+    """Call ``on_end``, on any thread, once all ``copies`` have finished, failed or been cancelled.
+
+    Its argument is the first KvferryError among them, or None. Cancellation does not count as an error.
+    """
     for index in range(first, len(copies)):
         if not copies[index].done():
             copies[index].add_done_callback(lambda _, rest=index + 1: when_copied(copies, on_end, rest))  # type: ignore[misc]

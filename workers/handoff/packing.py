@@ -52,10 +52,10 @@ class SizedPiece(NamedTuple):
 
 
 class Placement(NamedTuple):
-    """Where the rows of a slice of KV are packed in the staging pool.
+    """Where each row selected from a KV cache array is placed in the staging buffer for a transfer.
 
-    ``slots[i]`` is an index into the list of staging slots that the transfer has leased. If the entry there is ``slot``, row
-    ``i`` starts in the pool at byte ``offsets[i] + strides[i] * slot``.
+    The buffer is divided into slots. If ``leased`` lists the slots that the transfer uses, row ``i`` starts at byte ``offsets[i]
+    + strides[i] * leased[slots[i]]``.
     """
 
     slots: Indices
@@ -90,10 +90,10 @@ class _Cursor:
 
 
 class Cells:
-    """Computes where rows of KV data are packed in a host staging pool with ``layout``.
+    """Computes where slices of KV blocks are packed in the host-memory staging pool that ``layout`` describes.
 
-    Each staging slot has one page per layer, called a *cell*. A row never spans cells, so the methods raise ValueError for a row
-    that is larger than every cell.
+    Each block of that pool has one page per layer, called a *cell*. A slice must fit into one cell, so the methods raise
+    ValueError for a slice that is larger than every cell.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -101,9 +101,10 @@ class Cells:
         self._kinds: dict[int, Indices] = {size: pages[pages[:, 2] == size] for size in sorted(set(pages[:, 2].tolist()))}
 
     def split(self, pieces: Iterable[SizedPiece], max_slots: int) -> list[list[SizedPiece]]:
-        """Divide slices of KV into batches that each fit into ``max_slots`` staging slots.
+        """Divide slices of KV into batches that each fit into ``max_slots`` blocks of the host staging pool.
 
-        A slot may have pages of several sizes. Each size is filled independently, so that one batch can use all of them.
+        Such a block has one page per layer, and layers may differ in page size. Each slice uses the smallest page size that fits
+        its rows. One batch can fill the pages of all sizes.
         """
         by_kind: dict[int, list[SizedPiece]] = {}
         for each in pieces:
@@ -146,7 +147,10 @@ def _split(cell_bytes: int, pieces: Iterable[SizedPiece], num_cells: int) -> lis
 
 
 class Move(NamedTuple):
-    """One copy of a packed hand-off: the ``rows`` of the cache array ``pages``, and their place in the staging slots."""
+    """One copy between a KV cache array and the staging buffers into which KV is packed for transfer.
+
+    ``pages`` is the array, ``rows`` are the indices to copy, and ``placement`` is their position in the buffers.
+    """
 
     pages: DevicePages
     rows: Indices
@@ -154,7 +158,10 @@ class Move(NamedTuple):
 
 
 class Packed:
-    """The slices of KV in one packed transfer, with their locations in the cache and in ``num_slots`` staging slots."""
+    """Maps the KV slices of one transfer between the cache and the ``num_slots`` host staging blocks that carry them.
+
+    KV is packed in slices when the sender's and the receiver's caches do not line up block by block.
+    """
 
     def __init__(self, moves: Sequence[Move]) -> None:
         self._moves = moves

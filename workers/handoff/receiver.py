@@ -29,23 +29,23 @@ _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 
 
 class Incoming(Struct, eq=False):
-    """The decode rank's state of one load, which receives a request's KV from its sources, the prefill ranks.
+    """The state of one load, in which a decode rank receives a request's KV from the prefill ranks.
 
     Attributes:
-        name: Identifies the load's *grants*, the sidecar's permissions for a peer to write destination blocks. It must be unique
-            among the rank's loads.
+        name: Identifies the load to the sidecar. It must be unique among the rank's loads.
         watched: The requests that ask the prefill ranks to report when blocks are ready to send. It is empty if the load need not
             wait for that.
         after: A device event recorded after the last use of the destination blocks.
-        on_end: Called once, under the hand-off engine's lock, when nothing writes its blocks any more. ``error`` is then final.
+        on_end: Called once, under the hand-off engine's lock, when nothing writes the destination blocks any more. ``error`` is
+            then final.
         on_opened: Called once the sidecar lets peers write the destination blocks. Use it only for loads that are received in one
             batch.
-        checks_size: Whether to check the number of bytes received. Sources that the caller chose may lack some of this rank's
-            layers or heads.
+        checks_size: Whether to check the number of bytes received. If the caller chose the prefill ranks, they may lack some of
+            this rank's layers or heads.
         on_held: Called before ``on_end`` if the load has failed but its blocks cannot be reused yet, because an RDMA or NIXL
             transfer may still write them.
-        is_staged: Whether to force host staging. It is set if other loads write the same blocks, and so would overwrite the
-            pattern with which an RDMA or NIXL path is tested.
+        is_staged: Whether the KV must pass through host memory, because other loads write the same blocks. A direct RDMA or NIXL
+            path is verified with a test pattern in those blocks, which the other loads would overwrite.
     """
 
     name: RequestId
@@ -80,8 +80,8 @@ class _Segment(Struct, eq=False):
     number: int
     lease: Lease = _NO_LEASE
     fill: int = 0
-    uploads: list[Copies] = field(default_factory=list)  # The segment's uploads to the GPU that are still running.
-    num_uploaded: int = 0  # The upload to the GPU has started for this many of the batch's staging slots, counted from the first.
+    uploads: list[Copies] = field(default_factory=list)  # The host-to-GPU copies of this batch of blocks that are still running.
+    num_uploaded: int = 0  # The number of host staging slots, counted from the first, whose copy to the GPU has started.
 
 
 class Receiver:
@@ -101,7 +101,10 @@ class Receiver:
         self._loads: dict[Incoming, None] = {}
 
     def load(self, load: Incoming) -> None:
-        """Start receiving a request's KV. If ``load.plan`` is None, only the control requests in ``load.watched`` are sent."""
+        """Start receiving a request's KV from its prefill ranks.
+
+        A ``load`` without a transfer plan receives no KV. It only sends control requests to those ranks, such as a notification.
+        """
         if load.has_ended:
             return
         self._loads[load] = None

@@ -61,7 +61,9 @@ class Route(NamedTuple):
 
 @lru_cache(_CACHE_SIZE)
 def plan_routes(routes: Routes, tp_rank: int, pp_rank: int, pp_size: int, num_source_stages: int) -> tuple[Route, ...]:
-    """Return a decode rank's requests. The prefill engine's partition of layers is unknown, so all its stages are asked.
+    """Return the prefill ranks that a decode rank must contact to fetch a prompt's KV.
+
+    All pipeline stages of the prefill engine are included, because the decode rank does not know which layers each has.
 
     Raises:
         LayoutMismatchError: The KV heads cannot be divided among the prefill ranks.

@@ -53,27 +53,26 @@ class _Staging(Struct, eq=False):
     """Host staging slots for blocks that are being sent. They are freed once the sidecar and the GPU copy are done with them."""
 
     lease: Lease | None = None
-    # This token is shared by all GPU-to-host copies of one prefill chunk, so that their completion can be reported to the sidecar
-    # together.
+    # Identifies the prefill chunk of these blocks, so that all its GPU-to-host copies can be reported to the sidecar together.
     chunk: object = None
     copies: Copies = field(default_factory=list)
     is_wanted: bool = True
 
 
 class Outgoing(Struct, eq=False):
-    """The prefill rank's state of one offer, which makes a prompt's KV available to decode ranks.
+    """A prefill rank's state for one prompt whose KV it has made available to decode ranks.
 
     Attributes:
-        on_end: Called once, under the hand-off engine's lock, when nothing reads the offered blocks any more.
-        pack: Used if a decode rank requests slices of cache arrays instead of whole blocks. It takes the slices and the index of
-            the first of the transfer's staging slots to fill, and returns what to copy into the slots.
+        on_end: Called once, under the hand-off engine's lock, when nothing reads the prompt's blocks any more.
+        pack: Returns the data to copy into the staging buffer if a decode rank requests slices of the KV tensors instead of whole
+            blocks. Its arguments are the slices and the slot of the transfer's staging buffer at which the copy starts.
     """
 
     terms: m.Offer
     on_end: Callable[[Sequence[HandoffReport], KvferryError | None], None]
     pack: Callable[[Sequence[Piece], int], Payload] | None = None
-    # One byte per block: _PREFETCHED if its copy to the host was started ahead of a request, _UNWANTED if the decode ranks
-    # already have it, and otherwise 0.
+    # Tracks which blocks need no further prefetch from the GPU to host memory, with one byte per block. It is _PREFETCHED if that
+    # copy has started, _UNWANTED if the decode ranks already have the block, and otherwise 0.
     exposed: bytearray = field(default_factory=bytearray)
     held: list[_Held] = field(default_factory=list)
     # The GPU-to-host copies that started before a decode rank asked, keyed by their first block's position in the hand-off.
@@ -83,9 +82,9 @@ class Outgoing(Struct, eq=False):
     # Messages about finished GPU-to-host copies. While no decode rank waits, they are batched here to save the sidecar wake-ups.
     unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    # Whether copying KV to the host ahead of the decode ranks' requests is paused, because one prefill chunk was not copied.
-    # Decode ranks read in order, so later chunks would only tie up staging slots. It resumes once the skipped chunk can be
-    # requested from the GPU cache.
+    # Prefill chunks are normally copied to host memory before decode ranks request them. This is True while that is paused
+    # because one chunk was skipped. Decode ranks read in order, so copies of later chunks would only tie up staging slots.
+    # Copying resumes once decode ranks can request the skipped chunk from the GPU cache.
     has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False
@@ -126,9 +125,10 @@ class Sender:
         return list(self._offers.values())
 
     def expose(self, exposed: Sequence[m.Exposed]) -> None:
-        """Tell the sidecar on which device-to-device paths (RDMA, NIXL) peers can read the cache.
+        """Tell the sidecar which GPU-to-GPU transports (RDMA, NIXL) can now send KV straight from this rank's cache.
 
-        The messages wait for hand-offs that began before those paths opened, because the sidecar lacks their GPU block IDs.
+        The announcement is delayed until hand-offs that predate these transports have ended. The sidecar was not given their GPU
+        block IDs, so it could not serve them that way.
         """
         if not self._is_exposed:
             self._unexposed = set(self._offers)
@@ -145,13 +145,14 @@ class Sender:
             self._outbox.post(out.terms)
 
     def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: DeviceEvent | None, copies: Copies) -> None:
-        """Copy blocks to spare host staging slots before a decode rank asks for them, once the event ``after`` has completed.
+        """Copy a prefill chunk's KV from the GPU to spare host staging slots before a decode rank asks for it.
 
-        The copies' futures are appended to ``copies``, and the caller must keep the blocks until they end.
+        Copying starts once the device event ``after`` has completed. The copies' futures are appended to ``copies``, and the
+        caller must keep ``blocks`` allocated until they finish.
 
-        If a prefill chunk gets no slots, the prompt's later chunks are not prefetched either. Decode ranks read in order and
-        cannot pass the gap, so those chunks would sit in slots that other prefills need. Prefetching resumes once :meth:`hold`
-        has let the sidecar request the skipped chunk from the GPU cache.
+        If a chunk finds no free slots, the prompt's later chunks are skipped too. Decode ranks read in order, so those chunks
+        would only occupy slots that other prefills need. Prefetching resumes once :meth:`hold` has made the skipped chunk
+        available on demand.
         """
         memory = self._memory
         end = first + _count(blocks)
@@ -190,16 +191,16 @@ class Sender:
         is_deferred: bool = False,
         end_token: int = 0,
     ) -> None:
-        """Make blocks available to decode ranks once the device event ``after`` has completed.
+        """Make blocks available to decode ranks once the GPU has computed them, which the event ``after`` signals.
 
         The caller must keep the blocks in the cache until the hand-off ends.
 
         Args:
-            other_groups: The block tables of the cache groups after the first. Pass them with the first group's last blocks.
-            is_deferred: Tell the sidecar about the blocks only once ``after`` has completed. It could otherwise request them in
-                one GPU-to-host copy with earlier blocks, which would then wait for these to be computed.
-            end_token: With ``is_deferred``, how many leading tokens of the prompt have their KV in all full-attention cache
-                groups once ``after`` has completed.
+            other_groups: A hybrid model's block tables for KV cache groups 1 and up. Pass them with the last blocks of group 0.
+            is_deferred: Hide the blocks from the sidecar until they are computed. Otherwise it could batch them into one
+                GPU-to-host copy with finished blocks, and so delay those.
+            end_token: The length in tokens of the prompt prefix whose full-attention KV is complete at ``after``. Pass it only
+                with ``is_deferred``.
         """
         key = out.terms.key
         state = self._memory.in_place
@@ -210,9 +211,9 @@ class Sender:
         out.has_gap = False
         if state is None:
             is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
-            # Tell the sidecar that this rank will copy these blocks to host memory on request. Skip the message if prefetch() has
-            # already copied and announced all of them, unless it must deliver the hand-off's metadata or the number of computed
-            # tokens (end_token).
+            # Tell the sidecar that it can have these blocks copied from the GPU to host memory when it needs them. That is
+            # unnecessary if all of them were copied in advance, unless the message also carries metadata or the number of
+            # computed tokens (end_token).
             if metadata or end_token or not is_prefetched:
                 promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
                 if is_deferred:
@@ -230,7 +231,8 @@ class Sender:
     def compute(self, out: Outgoing, blocks: Sequence[int]) -> None:
         """Tell the sidecar that a prompt's ``blocks`` are being computed in shared memory, so that it can send them by layer.
 
-        Call :meth:`report_layer` after each layer, and :meth:`hold` at the end.
+        Call :meth:`report_layer` after each layer. At the end, call :meth:`hold` to make the finished blocks available to decode
+        ranks.
         """
         if not out.is_closed and (first := out.exposed.find(0)) >= 0:
             out.is_read_in_place = True
@@ -336,9 +338,10 @@ class Sender:
         self._end_if_idle(out)
 
     def _report_downloads(self, out: Outgoing) -> None:
-        """Report the finished GPU-to-host copies of a hand-off to the sidecar.
+        """Tell the sidecar which of a hand-off's pages have been copied from GPU to host memory, and are ready to send.
 
-        Unless a decode rank is waiting, this is called once per prefill chunk, which saves the sidecar wake-ups.
+        To wake the sidecar less often, this is called only once per prefill chunk, unless a decode rank is already waiting for
+        the KV.
         """
         if not out.is_closed:
             for ready in out.unreported:

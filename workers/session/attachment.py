@@ -55,7 +55,8 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-# Timeout for block requests. It exceeds the channel's keepalive timeout, which normally detects a stalled sidecar first.
+# The timeout for short RPCs to the sidecar, such as releasing blocks. It exceeds the gRPC keepalive timeout, which normally
+# detects a stalled sidecar first.
 _CALL_SECONDS = 8.0
 # How long an engine step waits for the sidecar to allocate a request's blocks. This covers the p99 latency for 2,048 blocks. If
 # the allocation is slower, the request joins a later step.
@@ -102,7 +103,11 @@ class SidecarChannel:
         return self._get_framed(method) is not None
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
-        """Send an RPC to the sidecar without waiting for its result. Raises ValueError if ``method`` would have to use gRPC."""
+        """Send an RPC to the sidecar without waiting for its result.
+
+        This works only over the sidecar's fast Unix socket protocol, so it raises ValueError for a ``method`` that only gRPC
+        supports.
+        """
         if (framed := self._get_framed(method)) is None:
             raise ValueError(f"{method.method} needs the framed socket")
         framed.post(method, request)
@@ -296,7 +301,10 @@ class Session(ABC):
             self.on_refused(error)
 
     async def wait(self, seconds: float | None = None) -> bool:
-        """Wait for the first attachment or a refusal. Return False after ``seconds`` in which the sidecar made no progress."""
+        """Wait until the sidecar has first accepted or refused this worker.
+
+        Return False if the sidecar makes no progress for ``seconds``. Allocating its pools counts as progress.
+        """
         remaining = seconds
         while not await wait_for_event(self._started, remaining):
             if not (remaining := extend_wait(self._socket_dir, seconds or 0.0)):

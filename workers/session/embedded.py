@@ -31,13 +31,13 @@ __all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "locate_scratc
 log = logging.getLogger(__name__)
 
 SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")
-"""Options that can hold a password or a namespace.
+"""The sidecar options that can contain a password or a tenant's private cache namespace.
 
 The sidecar gets them as environment variables, because flags are visible in ps.
 """
 
-# The defaults for a client's own sidecar. It starts small: the store is allocated on first use, and the hand-off pool grows when
-# a cache is registered.
+# The default options of a sidecar that the Python client starts for itself. It uses little memory at first. Its KV store is
+# allocated on first use, and its pool for transfers grows when the client registers a KV cache.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
 # The longest parent directory that leaves room for a pool's sockets within the length limit of a Unix socket path.

@@ -21,7 +21,8 @@ from pathlib import Path
 __all__ = ["remove_after_exit", "tie"]
 
 _PR_SET_PDEATHSIG = 1
-# How long to keep checking for dead sockets, because the other ranks of a killed engine may take this long to exit.
+# How long the clean-up process keeps looking for Unix socket files without a listener, to delete them. The remaining ranks of a
+# killed engine may take this long to exit.
 _RANKS_SECONDS = 5.0
 _SCRIPT = (sys.executable, "-I", "-S", __file__)
 

@@ -29,11 +29,10 @@ _PULL_SECONDS = 20.0
 
 
 class Hold:
-    """Keeps the store's ``blocks`` for ``keys`` from being evicted.
+    """A context manager that keeps the sidecar from evicting the blocks with the given ``keys`` while they are in use.
 
-    Leaving the context releases them in the background, even after a cancelled call.
-
-    ``retention_seconds`` protects them from eviction for that long after their release.
+    On exit, it releases the blocks in the background, even if the RPC that reserved them was cancelled. They then stay protected
+    from eviction for another ``retention_seconds``.
     """
 
     def __init__(
@@ -77,9 +76,10 @@ class Hold:
         key_salt: str = "",
         skip_objects: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Protect the longest stored prefix of ``self.keys`` from eviction for a read, and return its block IDs.
+        """Find the longest stored prefix of ``self.keys``, protect it from eviction while it is read, and return its block IDs.
 
-        The arguments are sent to the sidecar as the fields of the same names in a :class:`Lease` request.
+        If ``source`` is a peer's gRPC address, the sidecar fetches missing blocks from there. For the other lookup options, see
+        :class:`Lease`, the request that this sends to the sidecar.
         """
         request = Lease(
             self._owner,
@@ -99,7 +99,10 @@ class Hold:
         return self.blocks
 
     async def reserve(self, key_salt: str = "") -> int:
-        """Hold one block per key for writing, and return the length of the cached prefix, which must not be written."""
+        """Reserve a pool block for each of ``self.keys``, so that the engine can copy KV into it.
+
+        Return the number of leading blocks that are already cached. The caller must not write those.
+        """
         request = Acquire(
             self._owner, self.keys, len(self.keys), self._namespace, key_salt, retention_seconds=self._retention_seconds
         )
@@ -119,11 +122,14 @@ class Hold:
         return reserved.cached_blocks
 
     async def seal(self, first: int = 0, end: int | None = None) -> None:
-        """Atomically publish the written ``self.blocks[first:end]`` to readers. They cannot be evicted until released."""
+        """Atomically publish ``self.blocks[first:end]`` to readers, once the caller has written them.
+
+        The blocks cannot be evicted until the caller releases them.
+        """
         await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
 
     async def commit(self, first: int) -> None:
-        """Make the written blocks from ``first`` on visible to readers and release all blocks, in one call."""
+        """Publish the written blocks from index ``first`` on to readers, and release all reserved blocks, in one sidecar RPC."""
         await self._ask_until_admitted(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
         self._may_hold = False
 

@@ -1,4 +1,7 @@
-"""The sidecar that an engine starts for itself. Its ranks on a host derive one socket directory, and the first starts it."""
+"""Runs a sidecar process for an engine that starts its own.
+
+All of the engine's ranks on a host compute the same socket directory, so they share one sidecar. The first rank starts it.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +36,14 @@ def derive_token(*identity: object) -> str:
 
 
 class ManagedSidecar:
-    """Runs an engine's own sidecar, as seen from one of its ranks.
+    """Runs a sidecar that the engine launches itself. Every rank creates this object, but only one starts the process.
 
-    Every rank exits with its API server, so that none keeps the sidecar's memory mapped.
+    It also ends the rank's process if the engine's API server exits, so that no orphaned rank keeps the sidecar's memory mapped.
 
     Args:
-        options: The operator's options of ``kvferry daemon``. ``KVFERRY_*`` variables supply others.
+        options: Options for the sidecar's command, ``kvferry daemon``. ``KVFERRY_*`` environment variables supply the rest.
         is_owner: Whether this rank starts the sidecar.
-        is_temporary: Whether to create and remove ``socket_dir``.
+        is_temporary: Whether to create ``socket_dir`` and remove it afterwards.
 
     Raises:
         ConfigError: An option is invalid, or the sidecar cannot start.
@@ -69,7 +72,7 @@ class ManagedSidecar:
             self._sidecar.close()
 
     def _watch_server(self) -> None:
-        """End this rank once a process above it has died. vLLM's engine would otherwise outlive a killed API server."""
+        """Terminate this rank once an ancestor process has died. vLLM's engine would otherwise outlive a killed API server."""
         while not self._closed.wait(_POLL_SECONDS):
             if _list_ancestors() not in (self._ancestors, []):
                 log.error("stopping, because the server's process has exited")

@@ -55,7 +55,10 @@ class EngineFacts:
 def complete_options(
     options: Mapping[str, object], socket_dir: Path, engine: EngineFacts, environ: Mapping[str, str]
 ) -> dict[str, object]:
-    """Return ``options`` with defaults for what neither they, ``environ`` nor a configuration file set. Raises ConfigError."""
+    """Return the ``options`` of a sidecar that an engine starts, with defaults filled in.
+
+    An option that the environment or a configuration file sets gets no default. Raises ConfigError if an option is invalid.
+    """
     # Warnings about options are hidden here, because the sidecar prints them too.
     with contextlib.redirect_stderr(io.StringIO()):
         config = parse(DaemonConfig, list(format_flags(options)), environ, prog="kvferry daemon")

@@ -20,14 +20,22 @@ __all__ = ["Share"]
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """One rank's slice of each block in a store pool that ``num_ranks`` consecutive TP ranks share. ``layout`` is the rank's."""
+    """Describes which KV heads of each block belong to one rank, when several ranks share a store pool.
+
+    Attributes:
+        layout: The KV layout of this rank alone.
+        num_ranks: The number of consecutive tensor-parallel ranks that share the pool.
+    """
 
     layout: Layout
     num_ranks: int = 1
 
     @staticmethod
     def fit(layout: Layout, num_ranks: int) -> Share:
-        """Return the rank's share of a pool for ``num_ranks`` ranks, or a private pool if their heads do not divide evenly."""
+        """Return this rank's slice of a store pool that ``num_ranks`` TP ranks share.
+
+        If the ranks and their KV heads cannot be divided evenly among such pools, the rank gets a whole pool to itself.
+        """
         is_aligned = (
             layout.tp_size % num_ranks == 0 and max(num_ranks, layout.head_copies) % min(num_ranks, layout.head_copies) == 0
         )
@@ -45,12 +53,15 @@ class Share:
 
     @property
     def num_parts(self) -> int:
-        """The number of distinct sets of heads among the pool's ranks."""
+        """The number of slices in each store block: one per TP rank, except that ranks with the same KV heads share one."""
         return self.num_ranks // self.num_copies
 
     @property
     def part(self) -> int:
-        """Which slice of each shared block this rank holds, from 0. Ranks with the same KV heads hold the same slice."""
+        """The index of this rank's slice within each block of a store pool that several TP ranks share.
+
+        Ranks with the same KV heads have the same slice.
+        """
         return self.index // self.num_copies
 
     @property

@@ -102,7 +102,10 @@ class KvferryStorage(HiCacheStorage):
         return self._copy(partial(self._client.write, share=self._share), keys, host_indices)
 
     def batch_exists_v2(self, keys: list[str], pool_transfers: Sequence[Any] | None = None, extra_info: object = None) -> Any:
-        """Return the prefix lengths that can be restored from all host pools, and the longest hit of each pool."""
+        """Look up a prefix for a model with several HiCache host pools, such as one for KV and one for recurrent states.
+
+        Return the prefix lengths, in pages, at which every required pool has its data stored, and each pool's longest hit.
+        """
         hits = {_KV: self.batch_exists(keys)}
         ends = set(range(1, hits[_KV] + 1))
         for transfer in sorted(pool_transfers or (), key=lambda each: each.hit_policy == "trailing_pages"):
@@ -137,9 +140,10 @@ class KvferryStorage(HiCacheStorage):
     get = set = batch_get = batch_set = _refuse_legacy_call
 
     def _use_earlier_format(self) -> None:
-        """Reconnect in a format for sidecars that are too old to let several ranks write slices of one block.
+        """Reconnect in an older storage format, because the sidecar is too old to let several ranks write parts of one block.
 
-        Each rank then has its own store pool, except that ranks with the same MLA latent share one if the sidecar can do that.
+        Each rank then stores its KV in its own pool in the sidecar. Ranks with the same MLA latent still share a pool, if the
+        sidecar supports that.
         """
         config = self._config
         self._num_joint_ranks = 1
@@ -214,5 +218,8 @@ class KvferryStorage(HiCacheStorage):
 
 
 def _may_have_draft_layers(pool: Any) -> bool:
-    """Return whether a host pool may hold a draft model's layers. One without ``target_layer_num`` is assumed to."""
+    """Return whether a HiCache host pool may include the layers of a speculative-decoding draft model.
+
+    If the pool does not say how many of its layers belong to the target model, assume that it includes draft layers.
+    """
     return bool(getattr(pool, "target_layer_num", None) != pool.layer_num)

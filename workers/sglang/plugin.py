@@ -124,7 +124,8 @@ def _audit_other_backend(queue: Any, args: Any) -> None:
         from kvferry.workers.sglang.audit import install_audit
 
         install_audit(queue, args)
-    # With another transfer backend, the engine must start even if kvferry's audit cannot.
+    # NIXL or Mooncake transfers the KV here, and kvferry only checks (audits) it for corruption. A failure to set up that
+    # optional check must not keep the engine from starting.
     except Exception as error:  # noqa: BLE001
         report_off(OptionalFeature.AUDITS, str(error))
 
@@ -139,7 +140,7 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
 def _add_report_route(backend: str) -> None:
     """Add the HTTP route that lists disabled kvferry features.
 
-    It is added with any transfer backend, because the KV store and audits also work without kvferry's.
+    It is added even if SGLang's transfer ``backend`` is not kvferry, because the KV store and audits work with any backend.
     """
     from kvferry.workers.features.route import add_report_route
 

@@ -337,7 +337,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         )
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping while store operations or audits are pending, or transfers keep blocks allocated."""
+        """Return whether vLLM must keep stepping an idle engine, so that the connector's background work can finish.
+
+        That work is store operations, KV correctness audits, and transfers that still keep blocks allocated.
+        """
         return self._scheduler.store.is_busy or self._audits.is_busy or (self._staging is not None and self._staging.has_holds)
 
     def on_new_request(self, request: Request) -> None:
@@ -491,7 +494,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._sketcher = RankSketcher(self._vllm_config, self._cache_config, kv_caches, topology, self._worker.weights)
 
     def unregister_kv_caches(self) -> None:
-        """Called before vLLM releases the cache's physical memory, as a weight update may do with the extensible cache."""
+        """Stop using the KV cache's GPU memory. vLLM calls this before it frees that memory, as it may for a weight update."""
         if self._deferred_start is None:
             self._sketcher.release_cache()
             self._worker.unregister_cache()
@@ -504,8 +507,13 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._deferred_start = None
 
     def get_handshake_metadata(self) -> RankHandshake | None:
-        """Return the rank's sidecar status and weight identity, or None if they must be sent with the first step instead."""
-        # Send no handshake before a process snapshot. vLLM requests it again after the restore, when the rank has started.
+        """Return this rank's start-up report to the scheduler: the status of its sidecar, and which weights it has loaded.
+
+        Return None if the rank has not started yet, or if vLLM's handshake cannot carry the report in this configuration. In the
+        latter case, the rank sends it with the first engine step.
+        """
+        # If vLLM checkpoints this process at start-up, the rank connects to its sidecar only after the restore, so it has nothing
+        # to report yet. vLLM calls this method again after the restore.
         if not self._has_handshake or self._deferred_start is not None:
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
@@ -544,7 +552,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._plan = EMPTY_PLAN
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
-        """Do nothing. Loads start when the metadata is bound, because vLLM usually calls this after the forward pass."""
+        """Do nothing, because vLLM usually calls this only after the forward pass.
+
+        KV loads start earlier, in :meth:`bind_connector_metadata`.
+        """
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         self._worker.wait_for_layer(layer_name)

@@ -18,9 +18,11 @@ __all__ = ["choose_shards", "localize_listener", "start_split_points", "start_sp
 
 
 def choose_shards(rank: int, num_ranks: int, settings: Settings) -> Shards:
-    """Return how a tensor-parallel rank divides its KV heads for hand-offs. Without ``max_tp_size``, they are one shard.
+    """Return how a tensor-parallel rank splits its KV heads into shards, each of which is handed off separately.
 
-    Raises ConfigError if the ``max_tp_size`` setting is incompatible with the engine's tensor-parallel size.
+    By default a rank has one shard. The ``max_tp_size`` setting splits the model's heads into that many shards, which kvferry 0.1
+    needs between engines of unequal tensor-parallel sizes. Raises ConfigError if the setting is incompatible with this engine's
+    size.
     """
     if not settings.most_ranks:
         return Shards(rank, num_ranks)
@@ -30,7 +32,10 @@ def choose_shards(rank: int, num_ranks: int, settings: Settings) -> Shards:
 
 
 def localize_listener(settings: Settings, *, is_first: bool) -> Settings:
-    """Return the settings with a ``listen`` address that this host can bind."""
+    """Return the settings with a ``listen`` address for this host, as an engine's hosts may share one configuration.
+
+    A rank that cannot bind the configured address uses its own host's, unless it is the first rank (``is_first``).
+    """
     if not settings.has_listener:
         return settings
     from kvferry._released.vllm.endpoint import localize_listen

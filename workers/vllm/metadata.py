@@ -18,8 +18,8 @@ from kvferry.workers.vllm.topology import Sharding
 __all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "SplitQuery", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
-# The hash state after each whole chunk of recent prompts is cached, so that a shared prefix is hashed once. The cache covers 4
-# million tokens in 18 MB.
+# Prompts are hashed in chunks of this size. The hash state after each chunk is cached, so that a prefix that recent prompts share
+# is hashed only once. A full cache covers 4 million tokens and takes 18 MB.
 _CHUNK_BYTES = 16 << 10
 _MAX_CHUNKS = 1024
 _EMPTY_STATE = blake2b(digest_size=_DIGEST_BYTES)
@@ -53,10 +53,13 @@ def _extend_state(state: blake2b, packed: bytes) -> blake2b:
 
 @dataclass(frozen=True, slots=True)
 class SidecarStatus:
-    """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot.
+    """A rank's report to the scheduler about its sidecar.
 
-    ``sharding`` says how the engine divides KV among its ranks, and is set only if hand-offs must reshard it slice by slice.
-    ``store`` says how to reach the rank's KV store pool, and is set only while the rank is attached to that pool.
+    Attributes:
+        address: Where peers request the rank's KV. It is empty while the rank cannot serve them.
+        sharding: How the engine divides KV among its ranks. It is set only if hand-offs send slices of KV instead of whole
+            blocks, for engines whose blocks do not line up.
+        store: How to reach the rank's KV store pool, or None while the rank is not attached to it.
     """
 
     address: str
@@ -70,15 +73,17 @@ class Prompt:
     """A prompt whose KV a decode instance will request.
 
     Attributes:
-        name: The transfer ID by which it is requested.
-        blocks: Its block IDs in token order, for each KV cache group. This is empty before the prefill's last step, when only the
-            counts in ``num_blocks`` are known.
-        digest: Identifies its tokens and other inputs.
-        tokens: The number of tokens that this engine computes if the decode instance computes the rest, and otherwise 0.
-        has_all_tokens: Whether ``blocks`` is one list that starts at token 0. Only then can a peer have another block size.
-        num_tokens: Its length, for hand-off reports.
-        ends: For each group, the index in its block table just after the last of ``blocks``.
-        has_checksums: Whether vLLM computes checksums of its KV.
+        name: The transfer ID by which the decode instance requests the KV.
+        blocks: The prompt's block IDs in token order, for each KV cache group. This is empty before the prefill's last step, when
+            only the counts in ``num_blocks`` are known.
+        digest: A hash of the prompt's tokens and other inputs.
+        tokens: If the prefill is split between this engine and the decode instance, the number of tokens computed here. Otherwise
+            0.
+        has_all_tokens: Whether ``blocks`` is one list that starts at token 0. Only then may the decode instance use another block
+            size.
+        num_tokens: The prompt's length, for hand-off reports.
+        ends: For each KV cache group, the exclusive end index of ``blocks`` in the request's block table.
+        has_checksums: Whether vLLM computes checksums of the prompt's KV.
     """
 
     request: RequestId
@@ -101,14 +106,14 @@ class Prompt:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Blocks of a prompt that are complete after this step.
+    """The blocks of a prompt whose KV this prefill step completes, so that they can be sent to the decode instance.
 
     Attributes:
-        offer_hold: In the prefill's last step, the ID of the scheduler's extra references on all blocks to hand off. Each rank
-            reports this ID when its hand-off has ended.
+        offer_hold: Set only in the prefill's last step, when the scheduler pins all blocks to hand off so that vLLM cannot reuse
+            them. This is the ID of that pin. Each rank reports it back when its hand-off has ended.
         first: The index of the chunk's first block in the prompt's blocks, with all KV cache groups concatenated. None means that
             the chunk is at the end of that list.
-        end_token: If not 0, the number of leading tokens whose full-attention KV is complete once this chunk is.
+        end_token: If not 0, full-attention layers have KV for this many leading tokens of the prompt after this chunk.
     """
 
     request: RequestId

@@ -17,21 +17,21 @@ __all__ = ["Prefill", "Record", "RequestView"]
 
 @dataclass(slots=True, eq=False)
 class Prefill:
-    """The hand-off of a request on the prefill instance.
+    """The prefill instance's state for handing off one request's KV.
 
     Attributes:
         name: The transfer ID.
-        is_first: False for the further samples of a request with ``n`` above 1. They hand off no KV, and their responses refer to
-            the first sample's hand-off.
-        is_cut: Whether the decode instance computes the prompt's suffix.
-        attempt: The request's number of preemptions when its KV was last offered to decode instances. If the request's count has
-            grown since, the KV must be offered again.
+        is_first: Whether this is the first of a request's ``n`` parallel samples. The others hand off no KV, and their responses
+            refer to the first one's hand-off.
+        is_cut: Whether this instance prefills only the start of the prompt, and leaves the rest to the decode instance.
+        attempt: The request's preemption count when its KV was last made available to decode instances. After another preemption,
+            that must be done again.
         blocks: The blocks to hand off in each KV cache group, once the prefill has reached its last step.
-        held: Blocks of the hand-off that vLLM has freed because they left a sliding window. The connector keeps a reference on
-            them until the hand-off ends.
-        num_outputs: The number of tokens at the end of the prompt that are the earlier output of a resumed stream.
-        uncomputed: Tokens that the connector has removed from the end of the prompt so that they are not prefilled. They still
-            enter the prompt hash that both instances compare.
+        held: Blocks that vLLM has freed because they left a sliding window. The connector keeps them allocated until the hand-off
+            ends.
+        num_outputs: If the request resumes an interrupted response, the number of already generated tokens that end its prompt.
+        uncomputed: Tokens removed from the end of the prompt because the decode instance does not load their KV. They are still
+            included in the hash by which both instances check that they have the same prompt.
     """
 
     name: RequestId
@@ -46,22 +46,23 @@ class Prefill:
 
 @dataclass(slots=True, eq=False)
 class Record:
-    """One request, from its arrival until it has finished and its hand-off has ended.
+    """The connector's state for one request, from its arrival until it has finished and its KV hand-off has ended.
 
     Attributes:
-        source: The prefill instance that has its KV, until that is requested or declined.
-        first_sample: With ``n`` above 1, the sample that loads the prompt's KV, which this one then finds in the prefix cache.
+        source: The prefill instance that has the request's KV. It is cleared once that KV is requested or declined.
+        first_sample: With ``n`` above 1, the sibling request that loads the prompt's KV into the prefix cache for this one.
         is_admitted: False while the request waits for the ranks to check whether their weights have changed.
-        is_stale: Whether it has held KV from before a weight update.
-        has_failed_load: Whether its load has failed, so that it must be postponed once in favor of requests that hold blocks.
-        is_counted: Whether its prompt is already in the metric of prompt tokens by source, here or on its prefill instance.
-        num_cached: The number of its tokens in vLLM's prefix cache when the connector last reported its external tokens.
-        loads_in_step: Whether its external KV arrives during the step that computes the rest of its prompt.
-        num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
-        num_restored: The number of output tokens with which it arrived, because it resumes a stream.
-        token_digest: A number of leading prompt tokens and their digest, as last computed.
-        num_final: The number of tokens to keep once its running load ends, or None for all. The others are recomputed, because
-            the draft model's KV for them was based on guessed tokens.
+        is_stale: Whether the request has held KV from before a weight update.
+        has_failed_load: Whether its KV load has just failed. It then skips one step, so that waiting requests that already hold
+            blocks can start first.
+        is_counted: Whether this instance or the prefill instance has counted the prompt in the metric of where KV came from.
+        num_cached: The tokens that vLLM's prefix cache had when vLLM last asked the connector how many more it can load.
+        loads_in_step: Whether its KV is loaded during the same step that computes the rest of its prompt.
+        num_earlier_outputs: The number of output tokens that it had when vLLM last allocated its blocks.
+        num_restored: The number of output tokens with which it arrived, if it resumes an interrupted stream.
+        token_digest: The latest hash of the prompt's leading tokens, as (number of tokens, hash).
+        num_final: How many tokens to keep after the current KV load, or None for all. With speculative decoding, the last few are
+            recomputed, because their draft KV depends on later tokens that the prefill instance could only guess.
     """
 
     id: RequestId

@@ -70,14 +70,17 @@ class SchedulerSide:
 
     Args:
         engine: This engine's ID.
-        parts: How rank 0 divides its KV heads for hand-offs. There is one shard unless ``max_tp_size`` is set.
+        parts: The shards into which rank 0 divides its KV heads for hand-offs. There is only one unless the connector setting
+            ``max_tp_size`` is given.
         step_tokens: Maximum number of tokens per step.
-        has_store: Whether a separate store daemon is configured. A sidecar's own store is reported by the ranks.
+        has_store: Whether a KV store is configured as a separate daemon. If the store is inside the sidecar instead, the
+            scheduler learns of it from the ranks.
         has_events: Whether KV events are enabled.
         can_wait: Whether a step can wait for KV layer by layer, to compute a prompt's end while its prefix still arrives.
-        hands_off: False if ``kv_transfer_params`` belong to another connector.
+        hands_off: Whether this connector transfers KV from prefill to decode. If not, it leaves ``kv_transfer_params`` to another
+            connector.
         lease_seconds: How long prefill instances keep KV unless its lease is renewed.
-        can_resume: Whether the model can continue a prompt from the KV of its beginning.
+        can_resume: Whether the model can compute the rest of a prompt from the loaded KV of a prefix.
         has_checksums: Whether vLLM computes and verifies checksums of hand-offs.
     """
 
@@ -131,9 +134,9 @@ class SchedulerSide:
         self._requests = RequestView(self._unfinished)
         # The unfinished prefill requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
-        # These requests wait for blocks to recompute their prompts after a failed load. The connector postpones all other waiting
-        # requests meanwhile, because one that overtook them could block the queue forever, waiting for the blocks that vLLM
-        # reserves for the recomputation.
+        # The requests whose KV load has failed, and that wait for free blocks to recompute their prompts. The connector postpones
+        # all other waiting requests meanwhile, to avoid a deadlock: a request that got ahead in the queue could wait forever for
+        # the blocks that vLLM has reserved for these.
         self._recomputing: set[Record] = set()
         # The waiting requests that are loading or have loaded external KV, each with the number of further blocks that must stay
         # free so that it can start running.
@@ -166,11 +169,13 @@ class SchedulerSide:
 
     @property
     def may_skip_states(self) -> bool:
-        """Whether vLLM may count a hybrid model's cached attention blocks as a hit even if their recurrent state is not cached.
+        """Whether vLLM may count a hybrid model's cached attention blocks as a hit even if the recurrent state is missing.
 
-        That is safe for a decode request, whose hand-off always brings the state. Any other request could lose a hit in the KV
-        store, which is asked only for the tokens after vLLM's hit and may have its state at an earlier position. vLLM reads this
-        flag without saying for which request, so it is true only while all new requests have hand-offs.
+        vLLM applies this flag to all requests, so it is true only while every new request will get its state from a prefill
+        instance.
+
+        Any other request may need a state from the KV store. The store is searched only beyond vLLM's own hit, so a longer hit
+        could skip past the stored state.
         """
         return self._groups.lags_only_in_states and not self._needing_states
 
@@ -232,7 +237,7 @@ class SchedulerSide:
             self._admit(record)
 
     def update_weights(self, reports: Iterable[WeightReport]) -> None:
-        """Apply the ranks' reports about their weights, at start-up or after a step."""
+        """Record which model weights each rank reports having loaded, at start-up or after an engine step."""
         if self.weights.update(reports):
             _report_identity(self.weights.identity)
             self._isolate_stale_kv()
@@ -285,9 +290,9 @@ class SchedulerSide:
             # stored.
             stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        # Count the prompt tokens that the prefill instance leaves to this decode instance. For some models, such as recurrent
-        # ones, it does not compute the last num_held_back tokens of its input. The input of a resumed request ends with its
-        # earlier output tokens, which are subtracted because they are not part of the prompt.
+        # Count the prompt tokens that this decode instance must compute itself. For some models, such as recurrent ones, the
+        # sender of the KV leaves out the sequence's last num_held_back tokens. In a resumed request the sequence ends with output
+        # tokens, so fewer prompt tokens are left out.
         num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
@@ -300,9 +305,9 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        # For a hybrid model, vLLM may have accepted a prefix cache hit without its recurrent state, expecting the hand-off to
-        # bring it. But so few tokens remain that a hit on a partial block could cover them. vLLM would then skip the hand-off and
-        # run without the state. Postpone the request, and make vLLM's next lookup accept only a hit that includes the state.
+        # Keep a hybrid model from running without its recurrent state. vLLM may have accepted a local prefix cache hit that lacks
+        # the state, expecting the hand-off to supply it. But vLLM skips the hand-off if a cached partial block covers the few
+        # remaining tokens. So postpone the request, and make its next cache lookup require the state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
@@ -377,9 +382,10 @@ class SchedulerSide:
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
     def list_loaded_groups(self, request: Request) -> tuple[int, ...]:
-        """Return the KV cache groups that a request's load fills.
+        """Return the indices of the KV cache groups into which the connector loads KV for ``request``.
 
-        Unlike a hand-off, a store read leaves out circular buffers and the windows that vLLM recomputes.
+        A load from the KV store can fill fewer groups than a hand-off. Like vLLM's prefix cache, it skips per-request circular
+        buffers and those sliding windows that vLLM recomputes after a hit.
         """
         if self.store.was_asked(RequestId(request.request_id)):
             return self.store.chains.stored
@@ -487,7 +493,7 @@ class SchedulerSide:
         return is_kept, response.params
 
     def release_sent(self, requests: Iterable[str]) -> None:
-        """Forget the requests whose hand-offs have ended, and drop their extra block references."""
+        """Forget the requests whose hand-offs have ended, and release the blocks that the connector kept allocated for them."""
         for req_id in map(RequestId, requests):
             if (record := self._kept.pop(req_id, None)) is not None and record.prefill is not None:
                 self._pool.free_blocks(record.prefill.held)
@@ -503,20 +509,23 @@ class SchedulerSide:
         return max(0, max(group.block_tokens for group in self._groups.members) - int(self._pool.hash_block_size))
 
     def _awaits_first_sample(self, record: Record) -> bool:
-        """Return whether a sample must wait until its request's first sample has put the prompt into vLLM's prefix cache."""
+        """Return whether this sample of a request with ``n`` > 1 must still wait for the request's first sample.
+
+        Only the first sample loads the prompt's KV. The others then find it in vLLM's prefix cache.
+        """
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
         # The shared prompt is in the prefix cache once the first sample has finished loading KV and has output a token. The token
         # alone does not prove it, because one that the prefill instance sampled can be output earlier.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
-        """Cut the prompt of a prefill request's extra sample (``n`` above 1) to one token, and return whether it was cut.
+        """Avoid a repeated prefill in a request with ``n`` above 1, by cutting a later sample's prompt to one token.
 
-        That happens if the first sample has finished and the extra one would recompute more than a block.
+        The prompt is cut if the first sample has finished and this one would recompute more than a block. Return whether it was
+        cut. Cutting is safe, because a prefill instance's output for this sample is discarded.
 
-        The sample's output is discarded anyway. Computing the prompt again could deadlock if it did not fit beside the first
-        sample's blocks. Those stay allocated until a decode instance fetches them, which happens only after all samples have
-        ended.
+        A repeated prefill could deadlock by waiting for the first sample's blocks to be freed. They stay allocated until a decode
+        instance fetches them, which happens only after all samples have ended.
         """
         request = record.request
         first_id = RequestId(get_first_sample_id(record.request))
@@ -528,9 +537,10 @@ class SchedulerSide:
         return is_cut
 
     def _plan_prefill(self, record: Record, first_sample: Record | None, num_outputs: int) -> None:
-        """Prepare a new request's hand-off, if a decode instance will request its KV.
+        """Prepare a new request's KV hand-off, if a decode instance will request its KV.
 
-        With ``n`` above 1, the samples have the same prompt, so all of them refer to the hand-off of ``first_sample``.
+        With the sampling parameter ``n`` above 1, vLLM runs one request per sample. They have the same prompt, so all share the
+        hand-off of the first one, ``first_sample``.
         """
         request = record.request
         num_held_back = self._groups.num_held_back
@@ -593,7 +603,10 @@ class SchedulerSide:
         return tuple(completed), tuple(started)
 
     def _describe(self, record: Record, prefill: Prefill, tables: tuple[list[int], ...] | None) -> Prompt:
-        """Describe a prefill's hand-off for the ranks. ``tables`` has its block IDs in its last step, and is None before."""
+        """Build the metadata that the worker ranks need to hand off a prefill request's KV.
+
+        ``tables`` has the request's block table for each KV cache group. It is None until the prefill's last step.
+        """
         request = record.request
         groups = self._groups
         length = record.request.num_prompt_tokens
@@ -615,7 +628,10 @@ class SchedulerSide:
         )
 
     def _fill_params(self, response: _Response) -> None:
-        """Write the ranks' current addresses into a response. If one has none, tell the decode instance to recompute."""
+        """Fill a prefill response's ``kv_transfer_params`` with the addresses from which each rank's KV can be fetched.
+
+        If a rank currently has no address, the response instead tells the decode instance to recompute the prompt.
+        """
         addresses = tuple(self._sidecars[rank].address for rank in sorted(self._sidecars))
         if len(addresses) == self._topology.num_ranks and all(addresses):
             source = replace(response.source, addresses=addresses, sharding=self._sidecars[0].sharding)
@@ -625,7 +641,7 @@ class SchedulerSide:
             response.params.update(do_remote_prefill=False, do_remote_decode=False)
 
     def _admit(self, record: Record) -> None:
-        """Start the store lookup for a new request, under the weights that will compute it."""
+        """Start looking up a new request's prompt in the KV store. Only KV computed with the current model weights can match."""
         weights = self._get_weight_salt(record)
         record.is_admitted = True
         if weights is None:

@@ -51,8 +51,8 @@ class Sharding:
 class Shards:
     """How a rank divides its KV heads into shards that are handed off separately.
 
-    There is one shard with all its heads, unless the legacy setting ``max_tp_size`` makes engines of different tensor-parallel
-    sizes use shards of one size.
+    Normally, one shard has all of the rank's heads. With the legacy setting ``max_tp_size``, ranks split their heads further, so
+    that engines of different tensor-parallel sizes have equal shards and can exchange them.
 
     Attributes:
         ranks: The engine's tensor-parallel size.
@@ -67,7 +67,10 @@ class Shards:
 
     @property
     def first(self) -> int:
-        """The index of this rank's first KV head shard among those of all ranks, or 0 unless ``max_tp_size`` is set."""
+        """The index of this rank's first shard of KV heads, counted across all tensor-parallel ranks.
+
+        Only the legacy setting ``max_tp_size`` divides a rank's heads into shards. Without it, the index is 0.
+        """
         return self.rank * self.own if self.is_cut else 0
 
     def fit(self, ranks: int) -> bool:
@@ -75,24 +78,32 @@ class Shards:
         return ranks == self.ranks
 
     def layout(self, whole: Layout) -> Layout:
-        """Return the rank's KV layout ``whole`` as hand-offs see it, where each head shard of a block is a block of its own."""
+        """Convert the rank's KV layout ``whole`` into the layout that hand-offs use.
+
+        They differ only with the legacy setting ``max_tp_size``, which divides each block by KV head into smaller blocks.
+        """
         return whole
 
     def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
-        """Translate vLLM's block IDs into those that a hand-off uses for shard ``part`` of this rank's KV heads.
+        """Translate vLLM's block IDs into those that a hand-off uses for shard number ``part`` of this rank's KV heads.
 
-        Without the ``max_tp_size`` setting, a rank has one shard, and the IDs are unchanged.
+        By default, a rank has one shard, and the IDs are unchanged. Only the legacy setting ``max_tp_size`` splits its heads
+        further, so that engines with different TP sizes exchange shards of equal size.
         """
         return tuple(blocks)
 
     def names(self, request: RequestId) -> tuple[RequestId, ...]:
-        """Return one transfer name for each of this rank's KV head shards, derived from the ID ``request``."""
+        """Return the IDs under which this rank hands off the KV of ``request``, one for each shard of its KV heads.
+
+        Without the ``max_tp_size`` setting, a rank has one shard, which uses the request's own ID.
+        """
         return (request,)
 
     def sources(self, addresses: Sequence[str]) -> list[tuple[str, int]]:
-        """Return, for each of this rank's KV head shards, the address of the prefill rank that has it and the shard's index.
+        """Return where to fetch each shard of this decode rank's KV heads, as (prefill rank's address, shard index) pairs.
 
-        ``addresses`` lists all prefill ranks, and the index counts the shards of the whole engine.
+        ``addresses`` has the address of every prefill rank. A rank has a single shard, with index 0, unless ``max_tp_size`` is
+        set. With that setting, shards are numbered across all ranks of the engine.
         """
         return [(addresses[self.rank], 0)]
 
@@ -141,9 +152,10 @@ class Topology:
         return self.pcp_size > 1 or self.dcp_size > 1
 
     def needs_packing(self, num_groups: int) -> bool:
-        """Return whether hand-offs must be packed, because a rank's blocks are not simply a range of layers and heads.
+        """Return whether a hand-off must gather (pack) slices of KV into staging buffers instead of sending blocks as they are.
 
-        A packed hand-off gathers slices of KV into staging slots, for ranks whose blocks do not line up.
+        That is needed if prefill and decode blocks may not line up: with context parallelism, or with pipeline parallelism and
+        several KV cache groups.
         """
         return self.has_context_parallelism or (self.pp_size > 1 and num_groups > 1)
 

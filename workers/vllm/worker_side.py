@@ -67,16 +67,16 @@ _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE, "kv_both": Ro
 
 @dataclass
 class RankReport(KVConnectorWorkerMetadata):
-    """Sent from the ranks to the scheduler after a step.
+    """The results that the ranks send to the scheduler after an engine step.
 
     Attributes:
-        store: The results of store calls and copies.
+        store: The results of calls to the KV store, and of copies to and from it.
         tokens: For each request whose prompt is divided between two instances, how many tokens the prefill instance computes.
         sidecars: The new status of each rank whose sidecar changed.
-        released: The IDs of the sets of blocks that the scheduler keeps allocated for transfers, once for each rank that has
-            finished with them.
-        held: The blocks of failed GPU-to-GPU loads, which the scheduler must keep allocated because a peer may still write them.
-        sketches: The results of an audit's tasks.
+        released: The scheduler pins sets of blocks during transfers. Each rank adds a set's ID here when it is done with that
+            set.
+        held: The blocks of failed GPU-to-GPU loads, which the scheduler must pin because a peer may still write them.
+        sketches: The KV hashes that the ranks have computed for audits, which check that the KV is correct.
         model_changes: The weights and adapters that the ranks have loaded.
         first_tokens: The first tokens that prefill instances have sent with their KV, or why they cannot be used.
     """
@@ -301,13 +301,17 @@ class WorkerSide:
 
     @property
     def may_have_finished(self) -> bool:
-        """Whether to poll for finished transfers, because one may have ended or an empty step should wait for one."""
+        """Whether the rank should poll for finished KV transfers.
+
+        It should if one may have ended. It also should in a step that computes no tokens, where the poll blocks briefly so that
+        the idle engine does not spin.
+        """
         return self._may_wait or self.agent.may_have_finished or (self._store is not None and self._store.pool.has_results)
 
     def take_finished(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
-        """Return the finished hand-offs and store reads, and the number of successful reads.
+        """Return the hand-offs and KV store reads that have ended, and the number of store reads that succeeded.
 
-        In an empty step, the first call waits briefly for a transfer, so that the engine does not spin. Later calls never wait.
+        If the engine step has nothing to compute, its first call waits briefly for a transfer, so that the engine does not spin.
         """
         if self._may_wait:
             self._may_wait = False
@@ -349,8 +353,8 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # The sidecar allocates a pool's blocks only for workers that register with an address (``WorkerInfo.target``). The KV
-        # store needs that allocation, so a rank without an address registers the socket directory as a placeholder.
+        # The KV store needs the sidecar to allocate its blocks, which the sidecar does only for workers that register with an
+        # address. If this rank has no address, register the socket directory as a placeholder.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
@@ -378,10 +382,12 @@ class WorkerSide:
         return replace(self.weights.checkpoints.config, revision=self.weights.revision)
 
     def _complete_load(self, load: Load, is_current: bool) -> Load:
-        """Add the LoRA adapter's hash to the prompt digest that a hand-off must match, and recompute ``cached_tokens``.
+        """Return the scheduler's KV ``load`` with the two fields that this worker must update.
 
-        ``cached_tokens`` must use the block size of the transfer layout, which can differ from vLLM's if pages are sent as plain
-        bytes.
+        ``digest`` identifies the prompt, and must match that of the prefill instance. The LoRA adapter's hash is added to it.
+
+        ``cached_tokens`` is recomputed with the block size that transfers use. That can differ from vLLM's if KV pages are sent
+        as plain bytes.
         """
         cached_tokens = (len(load.blocks) - sum(load.num_missing)) * self._layout.block_tokens
         return replace(load, digest=self._complete_digest(load, is_current), cached_tokens=cached_tokens)
@@ -425,7 +431,10 @@ class WorkerSide:
             self._open_store(directory, is_shared=self.agent.endpoint.is_store_shared)
 
     def _move_cache(self, attachment: Attachment | None) -> None:
-        """Copy a host KV cache to new memory and rebind vLLM's views of it."""
+        """Move a KV cache that is in CPU memory into the sidecar's shared memory, and point vLLM's tensors at the new copy.
+
+        If ``attachment`` is None, the cache moves into the engine's private memory instead.
+        """
         size = self._layout.pool_bytes
         memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
         with self._copying, torch.inference_mode():
@@ -455,9 +464,10 @@ def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:
 
 
 def _request_store(settings: Settings, topology: Topology, share: Share, obstacle: str) -> StoreRequest:
-    """Return the request for a rank's store pool.
+    """Return the request with which a rank asks its sidecar for a memory pool for the KV store.
 
-    The pool is shared by the TP ranks on one host, and by the same ranks of the sidecar's other engines.
+    The pool is shared by the TP ranks on one host, and by the same ranks of the sidecar's other engines. ``obstacle`` says why
+    the engine cannot use the store, and is empty if it can.
     """
     if settings.has_daemon_per_rank:
         return StoreRequest(1, 0, obstacle)
@@ -475,7 +485,7 @@ def _find_export_obstacle(engine: VllmConfig, cache: RankCache) -> str:
 
 
 def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: Fingerprint) -> WorkerInfo:
-    """Return what a rank announces to its sidecar."""
+    """Return the role, model and KV layout that a rank reports when it attaches to its sidecar."""
     model = engine.model_config
     return WorkerInfo(
         role=_ROLES[engine.kv_transfer_config.kv_role],

@@ -123,9 +123,9 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        # Check that the GPU cache holds the same layers and heads as the pool. Skip that if the worker exports only some of a
-        # hybrid model's KV cache groups (``view``): the pool treats such a model's KV as opaque bytes, so it has no shape to
-        # compare.
+        # Check that the worker's GPU cache holds the same layers and heads as the sidecar's host pool. If ``view`` is set, the
+        # worker exports only some KV cache groups of a hybrid model. The pool stores such KV as opaque bytes, so there is nothing
+        # to compare.
         if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()

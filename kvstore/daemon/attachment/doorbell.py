@@ -64,7 +64,8 @@ class DoorbellReader:
             ) from error
         self._clock = clock
         self._broken = broken
-        # The lock guards the queues of written pages and the map of their hand-offs. It is never held while calling a hand-off.
+        # This lock guards the queues of KV pages that the worker has written (_announced) and the table of the transfers that
+        # send them (_feeds). It is never held while calling a transfer's methods.
         self._lock = threading.Lock()
         self._announced = PushQueues(layers)
         self._feeds: dict[int, Handoff] = {}
@@ -80,14 +81,17 @@ class DoorbellReader:
         return self._close_error is not None
 
     def start(self) -> None:
-        """Start the reader thread. If ``starts_on_use`` is set, the first outgoing transfer starts it instead."""
+        """Start the thread that reads the worker's notifications of newly written KV pages.
+
+        If ``self.starts_on_use`` is set, the start is deferred until the first outgoing transfer.
+        """
         self._needs_thread = self.starts_on_use
         if not self.starts_on_use:
             self._thread.start()
 
     @property
     def dropped(self) -> int:
-        """The number of the worker's reports of written pages that were discarded because no outgoing transfer used them."""
+        """How many "KV pages are ready" notifications from the worker were discarded because no outgoing transfer used them."""
         with self._lock:
             return self._announced.dropped
 
@@ -105,9 +109,9 @@ class DoorbellReader:
             self._announced.expect(push, grant)
 
     def feed(self, push: int, handoff: Handoff) -> None:
-        """Submit the pages of the outgoing transfer ``push`` to ``handoff`` as the worker reports them written.
+        """Start forwarding KV pages to ``handoff`` for sending, as the worker reports that it has written them.
 
-        The worker's final report finishes the hand-off, and an invalid report aborts it.
+        ``push`` is the transfer's ID in those reports. The final report finishes the hand-off, and an invalid one aborts it.
         """
         with self._lock:
             if self._close_error is not None:
@@ -144,11 +148,11 @@ class DoorbellReader:
         return not self._thread.is_alive()
 
     def patience(self) -> float:
-        """Return how many seconds the reader thread may wait for the worker's next report before it polls again."""
+        """Return the timeout in seconds for the reader thread's next wait for the worker to report written KV pages."""
         return self._timeout
 
     def turn(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for the worker to report written pages, and submit all queued pages to their hand-offs."""
+        """Wait up to ``seconds`` for the engine's worker to report computed KV pages, and submit all queued pages for sending."""
         try:
             self._dispatch(seconds)
         except ProtocolError as error:
@@ -186,7 +190,10 @@ class DoorbellReader:
             raise ProtocolError("the worker's doorbell is broken", where=where, why=str(error)) from error
 
     def _submit(self, push: int, handoff: Handoff) -> bool:
-        """Submit the queued pages of one outgoing transfer to its hand-off. Return False if the send queue is full."""
+        """Pass the KV pages that the worker has written to ``handoff`` for sending. Return False if its send queue is full.
+
+        ``push`` is the ID of the outgoing transfer.
+        """
         try:
             while True:
                 with self._lock:

@@ -1,7 +1,7 @@
-"""Queues a worker's reports of written KV pages (doorbell records) until their transfers send those pages. Pure (no I/O).
+"""Queues a worker's notifications that KV pages are ready to send, per outgoing transfer (*push*). Pure (no I/O).
 
-A *push* is one outgoing transfer. Every record is validated, and an invalid one fails only its own push. A record can arrive
-before the RPC that opens its push, so records of unknown pushes are buffered briefly before they are counted and dropped.
+An invalid notification fails only its own transfer. A notification can arrive before the RPC that opens its transfer, so it is
+buffered briefly. If that RPC does not come, the notification is dropped, and the drop is counted.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from kvferry.transfer.send.doorbell import Announcement, Kind
 __all__ = ["EARLY_SECONDS", "MAX_EARLY", "MAX_WAITING", "PushQueues", "clip_span"]
 
 EARLY_SECONDS = 5.0
-"""How long the worker's reports of written pages are buffered if the RPC that opens their transfer has not arrived yet."""
+"""A worker may report KV pages as ready before its RPC to start their transfer arrives. Such reports are kept this long."""
 
 MAX_EARLY = 1 << 14
-"""The maximum number of buffered reports of written pages, across all transfers that no RPC has opened yet."""
+"""The maximum total number of the worker's "pages written" reports that are buffered because they arrived early.
+
+A report is early if it overtakes the RPC that opens its transfer.
+"""
 
 MAX_WAITING = 1 << 16
-"""The maximum number of queued reports of written pages for one outgoing transfer.
+"""The maximum number of "KV pages are ready to send" messages from the worker that one outgoing transfer queues.
 
-A 128k-token prompt in 256-token chunks over 80 layers produces 40,000.
+With one message per layer and chunk, a 128k-token prompt in 256-token chunks over 80 layers produces 40,000.
 """
 
 _MAX_ENDED = 1 << 12
@@ -51,9 +54,9 @@ class _Early:
 
 
 class PushQueues:
-    """Queues one worker's reports of written KV pages (doorbell records), separately for each outgoing transfer.
+    """Queues a worker's notifications that KV pages are ready to send, with one queue per outgoing transfer.
 
-    ``layers`` is the pool's number of layers, and ``dropped`` counts the discarded reports.
+    ``layers`` is the number of model layers in the pool. The attribute ``dropped`` counts the discarded notifications.
     """
 
     def __init__(self, layers: int) -> None:
@@ -92,9 +95,10 @@ class PushQueues:
                 self._buffer(record, now)
 
     def first(self, push: int) -> PagesReady | None:
-        """Return the oldest queued range of pages of an outgoing transfer, or None.
+        """Return the oldest range of KV pages that waits to be sent in the outgoing transfer ``push``, or None.
 
-        Raises ProtocolError if the worker has sent an invalid report for that transfer.
+        The engine's worker reports these ranges as it writes them. Raises ProtocolError if one of its reports for this transfer
+        was invalid.
         """
         found = self._pushes.get(push)
         if found is None:
@@ -104,17 +108,17 @@ class PushQueues:
         return found.waiting[0] if found.waiting else None
 
     def taken(self, push: int) -> None:
-        """Dequeue the oldest range of pages of an outgoing transfer, after the caller has peeked at it and submitted it.
+        """Dequeue an outgoing transfer's oldest range of KV pages, after the caller has peeked at it and begun to send it.
 
-        Do not queue new reports (:meth:`take`) between the peek and this call. They may extend that range, and the added pages
-        would be lost.
+        Do not enqueue pages between the peek and this call. They may be merged into that range, and would then be dequeued
+        without being sent.
         """
         found = self._pushes.get(push)
         if found is not None and found.waiting:
             found.waiting.popleft()
 
     def is_whole(self, push: int) -> bool:
-        """Return whether the worker has sent its final report for an outgoing transfer, and no pages remain queued."""
+        """Return whether the worker has reported all KV pages of outgoing transfer ``push`` as ready, and none is queued."""
         found = self._pushes.get(push)
         return found is not None and found.whole and not found.waiting
 
@@ -124,7 +128,10 @@ class PushQueues:
             self._end(push)
 
     def expire(self, now: float) -> None:
-        """Drop the buffered page reports of each transfer that no RPC has opened within EARLY_SECONDS of its first report."""
+        """Drop a worker's reports of written KV pages if the RPC that starts their transfer has not arrived in time.
+
+        Reports can arrive before that RPC. They are buffered for EARLY_SECONDS, counted from the transfer's first report.
+        """
         for push in [push for push, early in self._early.items() if now - early.since >= EARLY_SECONDS]:
             self._drop_early(push)
 
@@ -157,8 +164,8 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        # Drop the worker's report of written pages if its transfer has ended. This check must come second, because freeing buffer
-        # space above ends the oldest unopened transfer, which may be this one.
+        # Ignore this report of written pages if its transfer has ended. Check only now, because the code above makes room in a
+        # full buffer by ending the oldest waiting transfer, which may be this one.
         if record.push in self._ended:
             self.dropped += 1
             return
@@ -167,7 +174,10 @@ class PushQueues:
         self._early_records += 1
 
     def _drop_early(self, push: int) -> None:
-        """Drop an unopened transfer's buffered page reports, and refuse to open it later, since it could never complete."""
+        """Drop the reports of written KV pages that a worker sent ahead of the RPC that starts the transfer ``push``.
+
+        The transfer could never complete without them, so that RPC is refused if it still arrives.
+        """
         count = len(self._early.pop(push).records)
         self._early_records -= count
         self.dropped += count
@@ -180,9 +190,9 @@ class PushQueues:
 
 
 def clip_span(span: PagesReady, grant: Grant) -> PagesReady | None:
-    """Clip a range of pages to the tokens that the receiver lacks, [cached_tokens, tokens) of ``grant``.
+    """Clip a range of computed KV pages to the tokens that the receiver lacks. Return None if nothing remains.
 
-    Return None if no page remains.
+    ``grant`` is the receiver's permission to write. It covers the tokens from ``grant.cached_tokens`` up to ``grant.tokens``.
     """
     first = max(span.first_token, grant.cached_tokens)
     end = min(span.first_token + span.tokens, grant.tokens)

@@ -10,7 +10,10 @@ from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 
 
 class AttachRefusals:
-    """The latest refusal for each pool, by name, until a worker attaches to it. Calls ``on_change`` after each change."""
+    """Remembers why each pool last refused to let an engine's worker attach, until the pool accepts a worker.
+
+    ``on_change`` is called whenever a reason is recorded or cleared.
+    """
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
@@ -22,7 +25,7 @@ class AttachRefusals:
 
     def record(self, pool: str, error: KvferryError | None) -> None:
         """Record that ``pool`` has refused a worker, or has accepted one if ``error`` is None."""
-        # These errors mean that the pool already has a worker, or that the worker will retry by itself.
+        # Do not report an attach failure if the pool already has a worker, or if the refused worker will retry by itself.
         if isinstance(error, (OverloadedError, PeerUnavailableError)):
             return
         if error is not None:
@@ -33,7 +36,7 @@ class AttachRefusals:
 
     @contextmanager
     def recording(self, pool: str) -> Iterator[None]:
-        """Record a KvferryError in this context as a refusal, and raise it again."""
+        """Record a KvferryError in this context as the reason why ``pool`` refused to attach a worker, and re-raise it."""
         try:
             yield
         except KvferryError as error:

@@ -66,7 +66,10 @@ class OpenSweep:
             await self._blocks.drop_erased(records)
 
     def _find_dead(self, table: RecordTable, tally: Tally) -> tuple[Slots, Rows]:
-        """Return the slots of erased blocks with their write timestamps, which show whether a slot has been reused since."""
+        """Return the disk slots whose blocks a bulk deletion covers, and the time at which each slot was written.
+
+        The times let the caller detect that a slot has since been reused for another block.
+        """
         weights = self._blocks.store.weights
         slots = table.list_used(0, len(table))
         turns = table.rows[slots, TURN]

@@ -14,10 +14,13 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 
 
 class DiskFloors:
-    """Applies the sidecar's erase floors (the times before which data is dead) to one pool's disk records. Event loop only.
+    """Decides which of a pool's blocks on disk count as erased. Event loop only.
+
+    A request to erase data, such as a tenant's, sets a cutoff time called a *floor*. Matching blocks that were written before it
+    must no longer be served.
 
     Attributes:
-        stamp: Returns a new timestamp from the clock that all sidecars keep in step.
+        stamp: Returns a new timestamp from the clock that all sidecars keep synchronized.
     """
 
     def __init__(self, node: DiskOwner, store: Store, eraser: Eraser) -> None:
@@ -26,17 +29,19 @@ class DiskFloors:
         self._store = store
         self._eraser = eraser
         self._floors = node.order.floors
-        # A one-entry cache that maps a block's key to the key of the first block of the same client value. Finding that first
-        # block means following parent links, which the cache avoids repeating for consecutive blocks.
+        # A value (a byte string that a client has stored) can span many blocks, but only the first has the timestamp that shows
+        # whether it was erased. This maps the most recently checked block to that first block, so that checking the next block
+        # need not search for it again.
         self._last_head: dict[BlockKey, BlockKey] = {}
 
     def __bool__(self) -> bool:
         return bool(self._floors)
 
     def count_live(self, records: Sequence[Record], namespace: Namespace = NO_NAMESPACE) -> int:
-        """Return how many leading disk records of a prefix have not been erased.
+        """Return how many leading blocks of a prefix on disk are still valid, stopping at the first erased one.
 
-        A record that names no tenant is taken to belong to the request's ``namespace``.
+        ``records`` are the blocks' entries in the disk index. An entry without a tenant ID is attributed to ``namespace``, the
+        cache namespace of the request that reads it.
         """
         cutoffs: dict[int, int] = {}
         for index, record in enumerate(records):
@@ -54,10 +59,10 @@ class DiskFloors:
         return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
 
     def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
-        """Return the timestamp for a block's disk record if the block starts a client's value, and otherwise 0.
+        """Return the timestamp to store on disk with the first block of a ``put_value`` entry, or 0 for any other block.
 
-        It is the time of the put and not of the disk write, so that an erase or delete between the two, even if it arrives late,
-        still applies to the record.
+        A delete or erase applies only to data older than itself. So this is the time of the client's put, and not of the later
+        disk write. Otherwise the entry would survive a delete that was issued between the two but arrived late.
         """
         version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
         if version is None or not version.stamp:
@@ -82,9 +87,10 @@ class DiskFloors:
             self._node.discard(keys)
 
     def _find_head(self, key: BlockKey) -> BlockKey:
-        """Return the key of the first block of the client's value that includes the block ``key``.
+        """Follow the parents of the block ``key``, and return the key of the first block in that chain.
 
-        Only the first block has the timestamp that shows whether the value was replaced, deleted or erased.
+        A value in the client's key-value store is kept as a chain of blocks. Only the first has the write timestamp, which is
+        needed to tell whether the value has since been replaced or deleted.
         """
         head = key
         for _ in range(self._store.layout.blocks):

@@ -1,4 +1,4 @@
-"""Removes erased data from one tier after each new erase, retries until that succeeds, and reports the progress."""
+"""Applies bulk deletions (erases), such as of a tenant's data, to one storage tier, with retries and progress reports."""
 
 from __future__ import annotations
 
@@ -26,16 +26,15 @@ _MAX_RETRY_SECONDS = 30.0
 
 
 class Eraser:
-    """Applies new erases to one storage tier, and retries after errors. Event loop only.
-
-    It passes the erases that the tier has not applied yet to the callback ``sweep``, which removes the data that they cover.
+    """Carries out operators' requests to erase a tenant's or model's data in one storage tier. Event loop only.
 
     Args:
-        describe_obstacle: Returns why a sweep that is running cannot end, or "".
+        sweep: Removes the data that the pending requests cover. It is retried after errors.
+        describe_obstacle: Returns what is blocking a running ``sweep``, for progress reports, or "" if nothing is.
 
     Attributes:
-        left: The number of blocks that remained in the tier after the last sweep, by the digest of their model and by whether
-            their tenant is recorded. The tier sets it, so that reports can count the blocks whose owner is unknown.
+        left: The number of blocks that remained after the last ``sweep``, by (model digest, whether their tenant is known). The
+            tier sets it, so that progress reports can count the blocks that could not be attributed.
     """
 
     def __init__(
@@ -48,8 +47,8 @@ class Eraser:
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: Counter[Scope] = Counter()
-        # The latest completed erase of each tenant or model. It is kept to detect a further erase of the same one, which resets
-        # the reported count of erased blocks to zero.
+        # The last completed request to erase each tenant's or model's data. It is kept to recognize a new request for the same
+        # data, whose count of erased blocks must start at zero.
         self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._wakeup = asyncio.Event()
@@ -57,13 +56,16 @@ class Eraser:
         order.reporters.append(self.report)
 
     def count(self, weights: str, tenant: int | None, num_blocks: int) -> None:
-        """Add erased blocks of one model (``weights``) and tenant to the progress count of each erase that covers them."""
+        """Add ``num_blocks`` deleted blocks to the progress counter of each bulk deletion (erase) that covers them.
+
+        ``weights`` and ``tenant`` identify the model and the tenant that the blocks belonged to.
+        """
         for scope in dict.fromkeys((Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))):
             if self._floors.get(scope) is not None:
                 self._num_erased[scope] += num_blocks
 
     def record(self, tally: Tally) -> None:
-        """Add the blocks that a pass over a disk has erased to the progress counts, and note what the disk still has."""
+        """Update the reported progress of erase requests with the numbers of blocks that a disk scan has deleted and kept."""
         for (weights, tenant), num_blocks in tally.erased.items():
             self.count(weights, tenant, num_blocks)
         self.left = tally.left
@@ -88,7 +90,10 @@ class Eraser:
         return TierErasure(self._tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
 
     async def run(self) -> None:
-        """Apply each new erase to the tier, with backoff after errors, until cancelled."""
+        """Remove data from this storage tier whenever an operator requests an erase.
+
+        This runs until cancelled, and retries with backoff after errors.
+        """
         pause = 0.0
         while True:
             self._wakeup.clear()
@@ -121,10 +126,10 @@ class Eraser:
 
 
 async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
-    """Wait until every pool has removed the erased data from the storage tier named ``tier``, or has reported a problem.
+    """Wait until every pool has finished erasing data from the storage tier ``tier``, or has reported a problem.
 
-    ``floors`` lists the erases to wait for. One is skipped if the same tenant or model has been erased again since. Return True
-    if no pool has reported a problem.
+    Each of ``floors`` is a request to erase data, such as a tenant's or a model's. It is not waited for once a newer request for
+    the same data has replaced it. Return True if no pool has reported a problem.
     """
     is_done = True
     for floor in floors:

@@ -61,8 +61,8 @@ class FreeMemory:
             await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:
                 return
-        # The pool is switching to another model or layout. Raise so that zeroing is retried, because the erased bytes stay in the
-        # pool's memory across the switch.
+        # An erase must zero the freed KV in memory, which is not possible while the pool switches to another model or layout. The
+        # switch does not clear those bytes, so raise to make the caller retry.
         if store is None and node.last_worker is not None and not node.is_engine_managed:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
@@ -116,6 +116,6 @@ class FreeMemory:
 
 
 def _split_uncached(blocks: Sequence[int], pool: BlockPool, _: float) -> tuple[list[BlockId], list[BlockId]]:
-    """Split those of ``blocks`` that are not cached under a key into the free ones and the ones that an owner holds."""
+    """Return two lists of the ``blocks`` that are not in the prefix cache: the free ones and the allocated ones."""
     uncached = [block for block in map(pool.slots.__getitem__, blocks) if block.key is None]
     return [block.id for block in uncached if not block.holders], [block.id for block in uncached if block.holders]

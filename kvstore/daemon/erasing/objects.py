@@ -1,8 +1,10 @@
-"""Exchanges erase records (floors) with a ledger object in the bucket, and deletes the objects that they cover.
+"""Applies bulk deletions, such as that of a tenant's data, to the object store.
 
-Finding a tenant's objects takes a request for each object, so the sidecars leave it to one of them, which claims the job by
-writing its name into the ledger. That only saves requests: two that sweep at once do no harm, and one that stops renewing its
-claim is replaced.
+Sidecars share the list of these deletions through one object in the bucket, the *ledger*.
+
+Finding the objects to delete takes a request per object, so only one sidecar does it. It claims the job by writing its name into
+the ledger, and is replaced if it stops renewing that claim. The claim only saves requests: it is safe for two sidecars to delete
+at once.
 """
 
 from __future__ import annotations
@@ -52,7 +54,11 @@ class _Upload:
 
 
 class BucketFloors:
-    """Applies a sidecar's erases to ``bucket``, for all of its pools. ``name`` must be unique in the fleet. Event loop only."""
+    """Deletes the data of erased tenants and models from an object storage ``bucket``, for all pools of a sidecar.
+
+    A sidecar claims that job by writing its ``name`` to the bucket, so the name must be unique among sidecars. Use this class
+    only on the event loop.
+    """
 
     def __init__(self, order: Order, bucket: Bucket, name: str) -> None:
         self.order = order
@@ -73,11 +79,18 @@ class BucketFloors:
 
     @property
     def is_current(self) -> bool:
-        """Whether the bucket's list of erases was read recently enough for uploads and restores to be safe."""
+        """Whether the bucket's list of bulk deletions (erases) was read recently enough to allow uploads and downloads.
+
+        With an outdated list, the sidecar could upload or serve data that has been erased.
+        """
         return self._now() - self._read_at < _CURRENT_SECONDS
 
     async def run(self) -> None:
-        """Exchange erases with the bucket and delete the erased objects, until cancelled."""
+        """Keep the object store free of data that was asked to be erased, until cancelled.
+
+        This periodically merges the sidecar's list of erase requests with the shared list in the bucket, and deletes the objects
+        that those requests cover.
+        """
         if self.order.storage is not None:
             await self.order.storage.wait_until_loaded()
         async with asyncio.TaskGroup() as group:
@@ -134,10 +147,10 @@ class BucketFloors:
         return ledger
 
     async def _sync(self) -> bool:
-        """Merge the local erases with the list in the bucket, and return whether this sidecar should delete erased objects.
+        """Add this sidecar's erase requests to the bucket's shared list, and return whether it should carry them out.
 
-        Only one sidecar at a time deletes erased objects, and the list stores its name. Unless another sidecar's claim is still
-        valid, this call writes the local name if there is deletion work to do, and clears the name otherwise.
+        Only one sidecar at a time deletes erased objects. It claims that job by writing its name into the list. This call claims
+        the job if there is something to delete, and otherwise gives it up. It never overrides another sidecar's unexpired claim.
         """
         async with self._syncing:
             found = await self._read()
@@ -167,7 +180,10 @@ class BucketFloors:
             raise PeerUnavailableError(error.what, why=f"it cannot be listed (s3:ListBucket): {error.why}") from None
 
     async def _sweep_in_turn(self, floors: Mapping[Scope, int]) -> None:
-        """Return once this sidecar or another has deleted all objects that the erases in ``floors`` cover."""
+        """Delete erased data from the bucket, or wait until another sidecar has done so.
+
+        ``floors`` maps each erased scope, such as a tenant or model, to the timestamp before which its data must be deleted.
+        """
 
         def find_pending() -> dict[Scope, int]:
             return {scope: stamp for scope, stamp in floors.items() if self._swept.get(scope, 0) < stamp}
@@ -185,8 +201,8 @@ class BucketFloors:
                     self._note_swept(pending)
         except KvferryError:
             self._is_sweeping = False
-            # Drop this sidecar's claim to delete the erased objects, because another sidecar may have the permission or the
-            # network route that this one lacks.
+            # One sidecar at a time claims the job of deleting erased objects from the bucket. This one has failed, so release the
+            # claim. Another sidecar may have the permissions or connectivity that this one lacks.
             await self._sync()
             raise
         self._is_sweeping = False
@@ -204,8 +220,8 @@ class BucketFloors:
         await sweep.sweep_names(list({upload.name: None for upload in dead}))
 
     async def _measure_clock_lead(self) -> int | None:
-        # This sidecar has just written the bucket's list of erases, so that object's modification time shows the object store's
-        # current time.
+        # Read the object store's clock from the modification time of the object that lists erase requests. This sidecar has just
+        # written that object, so the time is current.
         found = await self.bucket.inspect(LEDGER_NAME)
         return None if found is None else self.order.clock.stamp() - int(found.modified_at * SECOND)
 

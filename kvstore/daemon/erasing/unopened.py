@@ -25,7 +25,11 @@ _START_SECONDS = 1.0
 
 
 class UnopenedDisks:
-    """Removes erased data from the directories under ``disk_dir`` that ``list_opened`` does not return. Event loop only."""
+    """Applies erase requests to disk caches that no pool has open, as after a restart with fewer ranks.
+
+    It covers the directories under ``disk_dir``, except those in use, which ``list_opened`` returns. Use it only on the event
+    loop.
+    """
 
     def __init__(self, order: Order, disk_dir: Path, list_opened: Callable[[], Collection[Path]]) -> None:
         self._storage = order.storage
@@ -35,7 +39,7 @@ class UnopenedDisks:
         self._eraser = Eraser("disk", order, self._sweep, lambda: NOT_RESPONDING if self._drive.is_hung else "")
 
     async def run(self) -> None:
-        """Apply each new erase to the unopened disk directories, until cancelled."""
+        """Delete erased data from the disk directories that no pool has open, after each erase request, until cancelled."""
         await asyncio.sleep(_START_SECONDS)
         if self._storage is not None:
             await self._storage.wait_until_loaded()

@@ -1,9 +1,10 @@
-"""Connects the hand-off engine to the sidecar's pools and sockets. Read ``ranks`` first.
+"""Connects the KV hand-off protocol (:mod:`kvferry.transfer.exchange`) to the sidecar's pools and sockets.
 
-A *grant* lets a peer write some blocks of a pool, and a *push* is a transfer into a peer's grant. An *exchange* runs the hand-off
-state machines of one rank. A *channel* carries hand-off messages, but no KV, from a rank or another sidecar.
+Read ``ranks`` first. It runs one instance of the protocol, called an *exchange*, for each connected engine rank. ``plane`` moves
+the KV for an exchange: a receiver lets a peer write to some blocks (a *grant*), and the sender writes to them (a *push*).
 
-``ranks`` runs an exchange (:mod:`kvferry.transfer.exchange`) for each rank that has a channel, and ``plane`` opens the exchange's
-grants and starts its transfers. ``peers`` sends requests to other sidecars, and ``callers`` serves theirs. ``incoming`` and
-``outgoing`` serve the RPCs for single grants and transfers, and ``data_port`` accepts all connections.
+Control messages travel on separate connections, called *channels*. ``peers`` sends requests to other sidecars, and ``callers``
+serves their requests.
+
+``incoming`` and ``outgoing`` serve the RPCs that receive or send a single transfer. ``data_port`` accepts all connections.
 """

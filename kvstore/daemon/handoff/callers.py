@@ -133,7 +133,8 @@ class _Caller:
         """
         if answer.promised is None:
             self._calls.pop(number, None)
-        # The lock ensures that the answer for a request's last rank is written last, because that write flushes the earlier ones.
+        # Answers to a decode engine's ranks are buffered until the last of them flushes the socket. The lock keeps another thread
+        # from writing its answer after that flush, which would leave it in the buffer.
         with self._lock:
             cohort.discard(number)
             self._channel.send([replace(answer, id=number)], bool(cohort and answer.reports))
@@ -144,9 +145,9 @@ class _Caller:
 
 
 def _is_sent_at_once(call: Call) -> bool:
-    """Return whether a request asks for all of a rank's KV at once, instead of one of several segments.
+    """Return whether a decode rank asks for all of its KV in this one request, instead of in several.
 
-    Only then may the sidecar delay its answer to batch it with the other ranks' answers. With several segments, the receiver
-    frees a segment's staging memory only after it gets the answer, so a delay could stall a later segment that needs that memory.
+    Only then may the sidecar delay the response, to batch it with those for other ranks. The decode rank frees a request's
+    staging memory only after the response, so a delay could stall a later request that needs that memory.
     """
     return call.grant is not None and call.request.num_segments <= 1 and not call.request.is_probe

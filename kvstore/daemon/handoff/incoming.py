@@ -62,7 +62,7 @@ class IncomingTransfers:
             callback()
 
     async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
-        """Wait for an incoming transfer to complete, pass its blocks to the request's owner, and return them.
+        """Wait for the incoming KV transfer with the ID ``grant``, and return its blocks, which the request then owns.
 
         Raises the transfer's error if it fails. Safe to cancel.
         """

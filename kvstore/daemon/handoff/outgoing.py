@@ -59,10 +59,10 @@ class Deferred:
         self._is_due = False
 
     def expect(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the timer that runs the deferred work, unless it is already running.
+        """Start the timer that runs the next batch of non-urgent work, such as logging, unless it is already running.
 
-        Starting the timer from another thread has to wake the event loop if it is asleep. A caller that will add work soon can
-        avoid that cost by calling this early, while the loop is awake anyway.
+        Starting it from another thread wakes the event loop. A caller that will add work soon can save that wake-up by calling
+        this early, while the loop is awake anyway.
         """
         if not self._is_due:
             self._is_due = True
@@ -79,7 +79,10 @@ class Deferred:
 
 
 def log_handoff(first: HandoffReport, error: KvferryError | None, *others: HandoffReport) -> None:
-    """Write one log line for transfers that ran in parallel, with the request ID and target of the report ``first``."""
+    """Log one line that sums up a hand-off's parallel transfers, whose reports are ``first`` and ``others``.
+
+    The request ID and the destination are taken from ``first``.
+    """
     nbytes = first.bytes
     seconds = first.transfer_seconds
     tail = first.tail_seconds
@@ -131,9 +134,9 @@ class OutgoingTransfers:
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     on_end: SendObserver = lambda traffic, report, error: None
     external: set[object] = field(default_factory=set, init=False)
-    """The transfers in flight that an engine rank's hand-off state machines have started, instead of an RPC.
+    """The prefill-to-decode transfers in flight that were started outside this class.
 
-    They are listed here so that they count toward ``num_in_flight``. Any thread may change the set.
+    They are listed here so that ``num_in_flight`` includes them. Any thread may change the set.
     """
     deferred: Deferred = field(default_factory=Deferred, init=False)
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
@@ -180,11 +183,12 @@ class OutgoingTransfers:
         traffic: TrafficClass,
         written: asyncio.Queue[int] | None = None,
     ) -> HandoffReport:
-        """Send the cached blocks that ``owner`` holds to a peer. Cancellation aborts the transfer.
+        """Send a peer the cached blocks that are reserved under the ID ``owner``. Cancellation aborts the transfer.
+
+        Sending can start while the blocks are still being loaded from a slower tier. The queue ``written`` then reports how many
+        tokens are ready so far.
 
         Raises ProtocolError if the request is invalid, and KvferryError if the transfer fails.
-
-        If the blocks are still being restored, ``written`` delivers the number of tokens that are ready.
         """
 
         async def feed(handoff: Handoff) -> None:
@@ -200,9 +204,9 @@ class OutgoingTransfers:
         return await self._run(self._start(life, owner, ticket, timeout, traffic), feed)
 
     def release(self, owner: OwnerId, life: PoolGeneration) -> None:
-        """Release the blocks that ``owner`` holds.
+        """Release the pool blocks that are reserved for ``owner``, such as a request.
 
-        If a transfer is reading them, abort it and keep them from reuse until no read is in flight.
+        If a transfer is still sending them, abort it. The blocks are then reused only after its reads in flight have ended.
         """
         transfer = self._live.get(owner)
         if transfer is None:
@@ -223,7 +227,7 @@ class OutgoingTransfers:
         return len(self._live) + len(self.external)
 
     def owners(self) -> Collection[OwnerId]:
-        """Return the owner IDs under which the source blocks of the outgoing transfers in flight are held."""
+        """Return the IDs under which unfinished outgoing transfers keep their source blocks allocated in the pool."""
         return self._live.keys()
 
     async def quiet(self) -> None:
@@ -232,7 +236,10 @@ class OutgoingTransfers:
         await asyncio.gather(*ending, return_exceptions=True)
 
     def placed(self, holding: Holding) -> Holding:
-        """Return ``holding``, the status of one owner's blocks, with the peer and grant ID of any transfer that reads them."""
+        """Return ``holding``, a status entry for some allocated blocks, with details of the transfer that is sending them.
+
+        The details are the receiving peer and the ID of its write permission (grant). Without a transfer, the entry is unchanged.
+        """
         transfer = self._live.get(holding.owner)
         if transfer is None:
             return holding
@@ -279,10 +286,10 @@ class OutgoingTransfers:
         chosen: tuple[BlockId, ...] = (),
         namespace: Namespace = NO_NAMESPACE,
     ) -> _Transfer:
-        """Register an outgoing transfer, and start connecting to its target.
+        """Register an outgoing KV transfer, and start connecting to the receiver.
 
-        It sends the blocks that ``owner`` holds in the pool. An engine that allocates blocks itself names them in ``chosen``
-        instead.
+        By default, it sends the blocks that the sidecar has allocated to ``owner``, such as a request. An engine that allocates
+        its own blocks passes their IDs in ``chosen`` instead.
         """
         if owner in self._live:
             raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
@@ -406,10 +413,10 @@ class OutgoingTransfers:
 
 
 def without_checksums(ticket: Ticket) -> Ticket:
-    """Return a copy of the receiver's ``ticket`` that asks for no checksums, for a send from GPU memory.
+    """Return a copy of ``ticket``, the receiver's description of where to write, with checksums turned off.
 
-    The sidecar does not compute checksums of GPU memory. The receiver does not expect any either, because the sender declares
-    that in the handshake of each link that sends from GPU memory.
+    This is for sends from GPU memory, of which the sidecar computes no checksums. The receiver knows from the connection's
+    handshake that none will come.
     """
     return replace(ticket, grant=replace(ticket.grant, checksum_every=0))
 

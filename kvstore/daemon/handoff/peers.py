@@ -50,8 +50,8 @@ class _Peer:
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
-        # The cancel functions of the requests for KV that went by gRPC, because no persistent connection to the peer could be
-        # opened.
+        # KV requests fall back to gRPC if no persistent connection to the peer can be opened. This has the function that cancels
+        # each such request.
         self.relayed: dict[int, Callable[[], None]] = {}
         self.is_released = False
         # Setting this event ends the pause between attempts to open the persistent connection to the peer. It is set when a rank

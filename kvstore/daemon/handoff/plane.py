@@ -1,4 +1,7 @@
-"""Lets one rank's hand-off state machines start incoming and outgoing transfers on the rank's pool, from any thread."""
+"""Starts KV transfers into and out of the block pool that the sidecar keeps for one engine rank.
+
+The state machines that run the rank's prefill-to-decode hand-offs may call this module from any thread.
+"""
 
 from __future__ import annotations
 
@@ -177,8 +180,7 @@ class _Push:
     """
 
     handoff: Handoff | None = None
-    # The transport's handle for a transfer that sends all its blocks in a single frame. Other transfers keep their handle in
-    # ``handoff`` instead.
+    # The handle of this transfer if it sends all its blocks at once. Otherwise this is None, and ``handoff`` is the handle.
     send: BlockSend | None = None
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None

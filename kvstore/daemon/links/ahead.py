@@ -36,9 +36,9 @@ _STABLE_FACTOR = 4
 # The most directory entries that a sidecar fetches per second, on average. Each poll returns the whole node list, so polls become
 # less frequent as the fleet grows.
 _NODES_PER_SECOND = 25
-# The first and the longest interval between checks of the connections to a peer. The interval doubles after each check, and
-# starts over when the peer's pools or the local ranks change. A check reconnects failed links, and restarts the idle timeout of
-# working ones.
+# Connections to a peer are checked periodically, to reconnect failed ones and keep idle ones open. These are the first and the
+# longest interval between checks. The interval doubles after each check, and starts over when the peer's block pools or the local
+# ranks change.
 _FIRST_VISIT_SECONDS = 1.0
 _MAX_VISIT_SECONDS = 120.0
 _MAX_LINKS_PER_RANK = 256
@@ -65,7 +65,10 @@ class _Connector(Protocol):
 
 @dataclass(slots=True)
 class _Sidecar:
-    """When to check the links to a peer next. The schedule restarts when ``nodes``, its pools in the directory, change."""
+    """The schedule for connecting to one peer sidecar before a hand-off needs the connection.
+
+    ``nodes`` identifies the peer's pools as the cluster directory lists them. The schedule restarts when they change.
+    """
 
     nodes: frozenset[object]
     visit_at: float = 0.0
@@ -74,7 +77,10 @@ class _Sidecar:
 
 
 async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAddress) -> None:
-    """Keep the connections that hand-offs will need, until cancelled. ``own`` is the address of any local pool."""
+    """Connect to peer sidecars before KV hand-offs need them, and maintain those connections until cancelled.
+
+    ``own`` is the address of any of this sidecar's pools. It keeps the sidecar from connecting to itself.
+    """
     ahead = _Ahead(connector)
     seconds = _LIST_SECONDS
     previous: tuple[NodeInfo, ...] = ()
@@ -85,7 +91,9 @@ async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAd
             if ranks := connector.list_ranks():
                 try:
                     listing = await directory.nodes()
-                except KvferryError as error:  # The task that announces this sidecar already warns when the directory is down.
+                except KvferryError as error:
+                    # No warning is needed, because the task that registers this sidecar in the directory already warns of an
+                    # outage.
                     log.debug("cannot list the peers to connect to: %s", error)
                 else:
                     num_equal = num_equal + 1 if listing == previous else 0
@@ -119,8 +127,8 @@ class _Ahead:
         self._ranks: list[LocalRank] = []
         # The schedule of connection attempts for each peer sidecar, by its gRPC address.
         self._sidecars: dict[str, _Sidecar] = {}
-        # For each local transfer engine, the peers that it has connected to in advance. They are counted to limit the links per
-        # rank and the file descriptors that such connections use.
+        # For each local sender, the peers that it has connected to before any hand-off needed them. This serves to limit the
+        # number of such connections per rank, and the file descriptors that they use.
         self._linked: dict[Engine, set[NodeAddress]] = {}
 
     def update(self, ranks: list[LocalRank], listing: Iterable[NodeInfo]) -> None:
@@ -177,10 +185,10 @@ class _Ahead:
 
 
 def _group_by_sidecar(listing: Iterable[NodeInfo]) -> dict[str, frozenset[object]]:
-    """Return the directory's pools that may take part in an engine's hand-offs, grouped by their sidecar's control address.
+    """Return the block pools in a directory ``listing`` that can take part in KV hand-offs, grouped by sidecar address.
 
-    KV store pools take no part in hand-offs, and are skipped. They are recognized by the field ``worker`` of their directory
-    entry, which a store pool sets while it is in use, and an engine rank's transfer pool does not.
+    Pools of the KV store take no part in hand-offs, and are skipped. Only they set the ``worker`` field of their entry, which
+    they do while they are in use.
     """
     found: dict[str, set[object]] = {}
     for node in listing:

@@ -1,8 +1,10 @@
-"""Times writes from one RDMA port or TCP source address into a peer's scratch buffer. This blocks, for a few seconds at most.
+"""Measures a link's latency and bandwidth by timing writes into a peer's scratch buffer. It blocks for up to a few seconds.
 
-Five small writes give the round-trip time. The writes then grow until one has 16 MiB or lasts 20 ms, or up to 100 ms if latency
-or CPU waits would distort that, and the median of three such writes is the bandwidth. One write is enough if it comes close to
-the rate of earlier probes.
+Each measurement uses one local RDMA port or TCP source address. Five small writes give the round-trip time.
+
+For the bandwidth, the write size grows until it reaches 16 MiB or a write takes 20 ms. With high latency or a busy CPU, that
+target rises to at most 100 ms. The result is the median of three such writes, or just the first if it is about as fast as earlier
+measurements.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ _STARVED_FRACTION = 0.5
 # Once a link probe has run this long, it stops repeating its bandwidth measurement and uses the samples that it has. This limits
 # how long a probe loads a slow link.
 _BUDGET_SECONDS = 0.3
-# All sidecars must use the same buffer size, epoch, layout and fingerprint for probes, whatever model they serve.
+# A link probe measures bandwidth by writing dummy data into a peer's scratch buffer. Both ends must agree on the following four
+# constants, so they do not depend on the model that a sidecar serves.
 SCRATCH_BYTES = 16 << 20
 EPOCH = Epoch(1)
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=128, dtype=DType("float32"), block_tokens=16, blocks=1024)
@@ -97,7 +100,10 @@ class Scratch:
             self.close = stack.pop_all().close
 
     def open_window(self) -> int:
-        """Allow writes to the whole buffer, and return the ID to pass to ``regions.endpoint.close_window``."""
+        """Let peers write to the whole buffer for a link probe, and return the ID of that permission (window).
+
+        To revoke the permission, pass the ID to ``regions.endpoint.close_window``.
+        """
         window = secrets.randbits(62) + 1
         self.regions.endpoint.open_window(
             window, EPOCH, self._region, np.array([0], np.uint64), np.array([SCRATCH_BYTES], np.uint64)
@@ -224,9 +230,8 @@ def _time_rounds(write: Callable[[int], float], latency: float, meter: Starvatio
         delay = max(latest.cpu_wait_fraction * seconds, latency)
         min_seconds = min(max(_ROUND_SECONDS / 2, _DELAY_MULTIPLE * delay), _BUDGET_SECONDS / _NUM_ROUNDS)
         if seconds < min_seconds and not is_full:
-            # This write was too short to measure bandwidth, and has only warmed up the congestion window, so continue with a
-            # larger size. Discard earlier samples of the current size: if they took longer, it was because of a delay and not the
-            # link's speed.
+            # This write finished too quickly to measure bandwidth, so treat it as a warm-up and retry with more bytes. Also
+            # discard the earlier samples of this size, which lasted long enough only because something delayed them.
             nbytes = min(int(nbytes * min(2 * min_seconds / seconds, _MAX_GROWTH)), SCRATCH_BYTES)
             rounds = []
             continue

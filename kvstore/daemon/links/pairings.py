@@ -15,7 +15,7 @@ from kvferry.common.protocol.links import Probe
 _MAX_PEERS = 4096
 _MIN_RATES = 2
 _MAX_RATES = 15
-# A port that has been down or missing for this long is taken to have been removed on purpose.
+# Stop probing an RDMA port that has been down or missing for this long, and assume that it was removed on purpose.
 _REMOVED_SECONDS = 600.0
 # How long to stop probing from a local RDMA port that seems not to be wired to the peer, after its first, second and later
 # failures. A busy host can fail a probe of a good port, so the first pauses are short. Each attempt blocks both sidecars' other
@@ -46,7 +46,10 @@ class Pairings:
         self._peers: dict[str, _Peer] = {}  # Peers are ordered from least to most recently used.
 
     def record(self, peer: str, port: str, peer_port: str, now: float, rate: float = 0.0) -> None:
-        """Note that data has moved between two ports, at ``rate`` bytes per second if it was a probe."""
+        """Record that the local NIC ``port`` has exchanged data with the peer's ``peer_port``.
+
+        ``rate`` is the bytes per second that a bandwidth probe measured, or 0 for other traffic.
+        """
         known = self._get(peer)
         pairing = known.pairings.get(port)
         if pairing is None or pairing.peer_port != peer_port:
@@ -82,9 +85,10 @@ class Pairings:
     def list_rails(self, peer: str, ports: Sequence[str], peer_ports: Collection[str] | None, now: float) -> list[str]:
         """Return the local RDMA ports from which to probe a peer.
 
-        They include ports that reached it before either end went down, so that the outage is reported.
+        A port that used to reach the peer stays in the result for a while after it or the peer's port goes down, so that a probe
+        reports the outage.
 
-        ``peer_ports`` is None for a peer that has RDMA ports, but runs a release that does not list them.
+        ``peer_ports`` has the peer's RDMA ports, or is None if its release is too old to list them.
         """
         known = self._get(peer)
         if set(peer_ports or ()) != set(known.ports):
@@ -100,10 +104,11 @@ class Pairings:
         return list(dict.fromkeys([*known.pairings, *(port for port in candidates if known.unwired_until.get(port, now) <= now)]))
 
     def select_faults(self, peer: str, failures: Iterable[Probe], now: float) -> list[Probe]:
-        """Return the real faults among the failed probes from local ports that have never reached ``peer``.
+        """Return the failed probes that indicate a network fault, rather than a port that is not wired to ``peer``.
 
-        A failure is a fault if the peer has a port of the same name that no other local port reaches, or if no port reaches the
-        peer at all. Otherwise the port is probably not wired to the peer, and is not probed for a while.
+        All ``failures`` come from local RDMA ports that have never reached the peer. They are all faults if no other port reaches
+        it either. A failure is also a fault if the peer has a port with the local port's name, and no local port reaches that
+        one. The remaining ports are probably not wired to the peer, and are not probed for a while.
         """
         known = self._get(peer)
         reached = {each.peer_port for each in known.pairings.values()}

@@ -1,4 +1,8 @@
-"""Runs both ends of a link probe: it measures the rails to a peer, and lets peers write to a scratch buffer."""
+"""Runs both ends of a network test (link probe) between two sidecars.
+
+As the sender, it measures each RDMA port or TCP connection (rail) to a peer. As the receiver, it provides a scratch buffer for
+the peer's test writes.
+"""
 
 from __future__ import annotations
 
@@ -75,10 +79,10 @@ class _Inbound:
 
 
 class Prober:
-    """Sends link probes to peers and receives theirs.
+    """Sends and receives probes, the test transfers that measure the link between two sidecars.
 
-    It allocates its scratch buffer on first use, and never touches KV. ``node``, the sidecar's first pool, only supplies the
-    sidecar's addresses and its counters of refused connections.
+    Probes never touch KV. They use a scratch buffer, which is allocated on first use. ``node`` is the sidecar's first block pool,
+    and is needed only for the sidecar's addresses and its counts of refused connections.
     """
 
     def __init__(
@@ -200,9 +204,10 @@ class Prober:
         return scratch
 
     def _serve(self, scratch: Scratch, sock: socket.socket, _: object) -> None:
-        """Serve a probe connection that the data port has accepted.
+        """Serve a connection that a peer has opened to this sidecar's data port to test the network path.
 
-        The last argument, a callback that counts refusals, is unused because the probe's receiver counts them itself.
+        The last argument is a callback for counting refused connections. It is unused, because ``scratch.receiver`` counts them
+        itself.
         """
         self._inbound_address = sock.getsockname()[0]
         scratch.receiver.serve(sock)

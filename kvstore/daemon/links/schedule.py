@@ -12,7 +12,8 @@ from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 __all__ = ["ProbeSchedule"]
 
 _MAX_HISTORY = 1024
-# A router's request for a probe is dropped if the probe has still not run this long after the request expired.
+# Routers ask the sidecar to probe its links to peers, and those requests expire unless they are renewed. A probe that is still
+# waiting for its turn at expiry stays queued for at most this much longer.
 _GRACE_SECONDS = 60.0
 # The average interval between probes that slow or failed transfers may trigger. A port that has failed or nearly stopped can be
 # probed sooner.
@@ -32,7 +33,7 @@ class ProbeSchedule:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        # Maps each router's request for probes to the time at which it expires unless it is renewed.
+        # A router must keep renewing its request to have links probed. This maps each such request to its expiry time.
         self._orders: dict[ProbeOrder, float] = {}
         self._probed_at: dict[tuple[str, str], float] = {}
         # The probes that slow transfers have triggered. Each maps to the port's observed rate divided by its usual rate, so that
@@ -53,9 +54,10 @@ class ProbeSchedule:
         return list(dict.fromkeys(order.peer for order in self._orders))
 
     def trigger(self, peer: str, rail: str, ratio: float) -> bool:
-        """Request a probe from the local port ``rail`` to ``peer``, because transfers ran at ``ratio`` of their usual rate.
+        """Request a network probe from the local port ``rail`` to ``peer``, because transfers have slowed down.
 
-        Return False if no router wants that peer probed.
+        ``ratio`` is their rate as a fraction of the usual one. Only peers that a router has asked to monitor are probed, and the
+        result is False for any other.
         """
         control = next((order.control for order in reversed(self._orders) if order.peer == peer), None)
         if control is None:

@@ -51,9 +51,10 @@ _NETWORK_ERRORS = (PeerUnavailableError, DeadlineExceededError)
 
 
 class LinkService:
-    """Probes links and avoids degraded ports at the routers' request. Event loop only.
+    """Probes this sidecar's network links for the routers, and keeps KV off the ports that they report as degraded.
 
-    It starts when a router polls it, and stops when the requests of the last poll expire.
+    Routers send these instructions with each poll. The instructions expire, so the work stops if no router polls any more. Use
+    this class only on the event loop's thread.
     """
 
     def __init__(self, config: DaemonConfig) -> None:
@@ -131,8 +132,9 @@ class LinkService:
         for (peer, rail, _), ratio in slow.items():
             if self._schedule.trigger(peer, rail, ratio):
                 self._has_work.set()
-            # Transfers to this peer have failed or nearly stopped, but no router has asked this sidecar to probe it. Report a
-            # failed transfer and let the routers decide, because only they know how many sidecars already probe that peer.
+            # Transfers to this peer have failed or nearly stopped, so the link may need a probe. Routers assign probes, because
+            # only they know how many sidecars already probe a peer, and none has assigned this one. Alert them by reporting a
+            # failed transfer.
             elif ratio < SEVERE_RATIO:
                 self._append(self._transfers, SentTransfer(peer, Path.RDMA.value, 0, 0.0, failed=True))
 

@@ -33,7 +33,11 @@ class Starvation(NamedTuple):
 
 
 class StarvationMeter:
-    """Measures lost CPU time inside :meth:`watch`, which only one thread may call. ``root`` contains /proc and /sys."""
+    """Measures how long this process waits for a CPU, so that network probes do not blame that delay on the network.
+
+    It measures while a :meth:`watch` context is open. Only one thread may call that method. ``root`` is the directory under which
+    /proc and /sys are read.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
@@ -57,7 +61,7 @@ class StarvationMeter:
             self._ticker.is_stopped = not self._num_watchers
 
     def start_interval(self) -> Callable[[], Starvation]:
-        """Return a function that gives the fractions of time lost for lack of a CPU since this call. Thread-safe."""
+        """Start measuring CPU starvation, and return a function that reads the result so far. Thread-safe."""
         ticker = self._ticker
         first = ticker.read(time.monotonic())
         throttled_before = {file: _read_throttled_seconds(file) for file in self._cgroup_files}

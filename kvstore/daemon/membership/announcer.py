@@ -131,8 +131,9 @@ class Reporter:
             return _REPORT_SECONDS
         if contents.has_work:
             contents.step()
-        # If this node had to register again, the directory may have lost its block keys. Send a report now, because the digest in
-        # the response reveals such a loss. Only the client of the Redis directory counts registrations, in ``num_joins``.
+        # If this sidecar had to register with the cluster directory again, the directory may have lost its list of this sidecar's
+        # blocks. Send a report now: the response has a hash of that list, which reveals a loss. Only the Redis directory's client
+        # has the registration counter ``num_joins``.
         if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:
             self._num_joins = num_joins
             self._check_at = now()
@@ -191,10 +192,9 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            # The directory's digest of this pool's block keys differs from the local one, so all keys must be sent again. That
-            # would become a busy loop while the directory does not list this node and ignores its reports. So pause if this
-            # report already began such a resend, or if another mismatch was recent. The second test is needed because a resend
-            # can begin with an empty report, whose digest matches even if it is ignored.
+            # The directory's digest of this pool's keys is wrong, so all keys must be resent. A directory that does not list this
+            # node ignores every resend, so pause to avoid a busy loop. Pause if a resend fails at its first report (report.anew),
+            # and also if mismatches repeat, because an empty first report matches even when it is ignored.
             if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:

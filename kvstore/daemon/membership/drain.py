@@ -22,9 +22,12 @@ _POLL_SECONDS = 0.25
 
 
 class Drain:
-    """Drains all pools together, and then sets ``drained`` on ``node``, the sidecar's first pool. Event loop only.
+    """Drains all of a sidecar's pools before it shuts down. Event loop only.
 
-    ``count_requests`` returns the number of requests in an engine that allocates its own blocks, which no pool can see.
+    Args:
+        node: The sidecar's first pool. Its ``drained`` event is set once all pools are drained.
+        count_requests: Returns the engine's number of unfinished requests, for which the drain waits. The pools cannot count them
+            if the engine allocates its own KV blocks.
     """
 
     def __init__(
@@ -82,7 +85,10 @@ class Drain:
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
 
     def _count_holders(self) -> int:
-        """Return the number of unfinished requests. The engine and the pools see the same ones, so the largest count is used."""
+        """Return the number of unfinished requests that the drain must wait for.
+
+        The engine and each KV pool count the same requests, so this is the maximum of their counts instead of the sum.
+        """
         leases = {migration.lease for migration in self._migrations.values()}
         # Skip the status entries that have a failure ``cause``. They stand for GPU blocks that a failed GPU-to-GPU transfer still
         # holds. Those are freed when the engine exits, so a drain does not wait for them.

@@ -38,10 +38,13 @@ _TCP_TIMES = {"tcp_busy_seconds": Signal.BUSY_MICROSECONDS, "tcp_receiver_limite
 
 
 class Exporter:
-    """Counts transfers as they end, and reads everything else from the pools at each scrape. Event loop only.
+    """Serves the sidecar's ``/metrics``, ``/health`` and ``/ready``, even before a KV pool exists. Event loop only.
 
-    It also serves before there is a pool. ``describe_progress`` returns the progress of unfinished memory allocations, which
-    ``/health`` shows. The sidecar is not ready while ``is_waiting`` returns True.
+    Transfers are counted as they end. Other metrics are read from the pools at each scrape.
+
+    Args:
+        describe_progress: Returns the progress of unfinished memory allocations, for ``/health``.
+        is_waiting: Returns whether the sidecar is still waiting for RDMA, in which case it is not ready.
     """
 
     def __init__(self, describe_progress: Callable[[], list[str]] = list, is_waiting: Callable[[], bool] = lambda: False) -> None:

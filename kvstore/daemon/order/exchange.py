@@ -1,7 +1,10 @@
-"""Exchanges clock readings, erase records (floors) and put and delete records (changes) with the other sidecars.
+"""Tells the other sidecars about puts, deletes and erases, so that replaced or deleted data does not come back.
 
-A sidecar sends its own changes to every peer. It relays everything that it knows to its next few peers in the order of their
-addresses, so that a change or floor still spreads after its origin has gone. The directory only helps to find peers.
+A *change* records the put or delete of one key, and a *floor* records a bulk erase. Both have timestamps, so sidecars also
+exchange clock readings.
+
+A sidecar sends its own changes to every peer. It also relays all records that it knows to the next few peers in address order, so
+that a record still spreads after its author has gone. The cluster directory only helps to find peers.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ _LIST_SECONDS = 2.0
 _CATCH_UP_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
-# A sidecar that was frozen for longer than this must catch up with its peers. Its directory entry may have expired, in which case
-# a client's remove_all may have finished without reaching it.
+# A sidecar that was paused (as by SIGSTOP) for longer than this must ask its peers for the deletions that it missed. Its entry in
+# the node directory may have expired, and a fleet-wide deletion (remove_all) waits only for listed sidecars.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
 # The average rates at which a sidecar may fetch directory entries and call peers. In a large fleet, it keeps to them by polling
 # the directory less often, and by pausing longer between rounds of calls.
@@ -51,9 +54,11 @@ _FLOOR_BYTES = 64
 
 @dataclass(eq=False)
 class _Sent:
-    """What a peer has received from this sidecar since the peer last started.
+    """Tracks which puts and deletions this sidecar has reported to one peer since that peer last started.
 
-    ``ends`` has the positions reached in the logs of puts and of deletes, and ``floors`` has the erases.
+    Attributes:
+        ends: How far the log of puts and the log of deletes have been sent.
+        floors: The bulk deletions that have been sent, keyed by what they cover, such as a tenant or a model.
     """
 
     ends: list[int] = field(default_factory=lambda: [1, 1])
@@ -63,12 +68,12 @@ class _Sent:
 
 @dataclass(eq=False)
 class Peer:
-    """Another sidecar, with how much of the record of puts, deletes and erases it has received.
+    """Another sidecar that must learn of this sidecar's puts, deletes and erases, and which of them it has received.
 
     Attributes:
-        seen_at: When it last responded or was listed, on the event loop's clock.
-        pools: Its pools in the latest listing of the directory.
-        error: Why the last call failed, if it did.
+        seen_at: When it last responded or appeared in the cluster directory, on the event loop's clock.
+        pools: Its KV pools, as the cluster directory last listed them.
+        error: Why the last RPC to it failed, if it did.
     """
 
     control: str
@@ -90,9 +95,10 @@ class Peer:
 
 
 class Exchange:
-    """Synchronizes the puts, deletes and erases in ``order`` with all peers of the sidecar at ``address``.
+    """Exchanges records of clients' puts, deletes and erases with all other sidecars, so that stale data cannot return.
 
-    Set ``control`` to this sidecar's gRPC address before :meth:`run`. Event loop only.
+    ``order`` holds this sidecar's records, and ``address`` identifies this sidecar. Set ``control`` to its gRPC address before
+    :meth:`run`. Use this class only on the event loop's thread.
     """
 
     def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
@@ -122,7 +128,10 @@ class Exchange:
         return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
 
     async def run(self) -> None:
-        """Fetch the puts, deletes and erases that this sidecar has missed, and then send new ones to peers until cancelled."""
+        """Keep this sidecar and its peers informed of each other's puts, deletes and bulk deletions, until cancelled.
+
+        It fetches the records of those that it has missed, and sends new records to the peers.
+        """
         await self._storage.wait_until_loaded()
         self._loaded.set()
         for control, name in list(self._storage.peers.items()):
@@ -143,13 +152,16 @@ class Exchange:
                 await wait_for_event(self._changed, _RETRY_SECONDS if behind else None)
 
     async def wait_until_current(self, *, for_values: bool) -> None:
-        """Wait until a newly started sidecar knows the fleet's erases, and with ``for_values`` also its puts and deletes."""
+        """Wait until a newly started sidecar has learned of the cluster's bulk deletions, such as that of a tenant's data.
+
+        If ``for_values`` is true, also wait until it has learned of clients' puts and deletes of individual keys.
+        """
         if for_values:
             self._uses_values.set()
         await (self._has_changes if for_values else self._has_floors).wait()
 
     async def refresh_peers(self) -> str:
-        """Update the list of peers from the directory. Return why that failed, or ""."""
+        """Update the list of peer sidecars from the cluster directory. Return an error message, or "" on success."""
         try:
             async with asyncio.timeout(_CALL_SECONDS):
                 nodes = await self._directory.nodes()
@@ -157,8 +169,8 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
-            # Peers are forgotten once they have not been seen for _FORGET_SECONDS. Treat every peer of the previous directory
-            # listing as seen now, because it may have stayed in the directory until just before this poll.
+            # A peer is forgotten once it has been absent from the directory for _FORGET_SECONDS. If the previous poll listed it,
+            # count that time from now, because it may have left only just before this poll.
             if peer.pools:
                 peer.seen_at = self._now()
             peer.pools = []
@@ -174,9 +186,10 @@ class Exchange:
         return ""
 
     async def send_to(self, peers: Iterable[Peer], *, wants_news: bool = False) -> None:
-        """Send peers the puts, deletes and erases that they lack.
+        """Send other sidecars the log entries of puts, deletes and erases that they lack, so that they can drop stale data.
 
-        With ``wants_news``, ask for theirs too. A failure sets the peer's ``error``.
+        If ``wants_news`` is true, also fetch the entries that this sidecar lacks. A failure is stored in that peer's ``error``
+        attribute.
         """
         await asyncio.gather(*(self._send(peer, wants_news=wants_news) for peer in peers if not peer.is_released))
 
@@ -185,7 +198,10 @@ class Exchange:
         await self.send_to([peer for peer in self.peers.values() if self._has_news(peer) and not peer.error])
 
     async def prepare_source(self, info: NodeInfo) -> bool:
-        """Send a peer the erases that it lacks, before blocks are read from it. Return whether it now has them all."""
+        """Send a peer any operator's erase requests that it has missed, so that a read from it cannot bring back erased blocks.
+
+        Return whether the peer now knows all of them.
+        """
         if self._order.is_empty or (peer := self._find_peer(info)) is None:
             return True
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
@@ -212,12 +228,12 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        # Advance the local clock to the peer's only now, after sending it the local erases. An erase covers data older than its
-        # timestamp, so one from a lagging clock would miss some of the peer's data. The peer corrects for that lag, which it
-        # measures from the clock reading in the message. Advancing the clock first would hide the lag from it.
+        # Advance the local clock to the peer's only after sending, so that the message shows the peer how far this clock lagged.
+        # The peer needs that to correct the timestamps of this sidecar's erase commands. An erase deletes only data older than
+        # its timestamp, so an uncorrected one would miss some of the peer's data.
         order.clock.observe(update.clock)
-        # Save the received erases to disk before responding. If this sidecar crashed and lost them, the sender might no longer be
-        # running to send them again.
+        # The peer has forwarded requests to erase cached data. Save them to disk before responding: if this sidecar crashed and
+        # lost them, the peer might no longer be running to send them again.
         if update.floors:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CALL_SECONDS / 4):
@@ -248,7 +264,8 @@ class Exchange:
     async def _request_news(self, peers: list[Peer]) -> None:
         await self.send_to(peers, wants_news=True)
         for _ in range(_NUM_START_RETRIES):
-            # If no peer has responded, retry the slow ones: a busy peer may be the only one that knows of an erase.
+            # If no peer has responded, retry those that timed out or were overloaded. One of them may be the only one that knows
+            # of a bulk deletion that this sidecar has missed.
             if all(peer.error for peer in peers):
                 slow = [peer for peer in peers if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
                 await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
@@ -288,7 +305,10 @@ class Exchange:
         return peer
 
     def _identify(self, peer: Peer, incarnation: str) -> None:
-        """Record a peer's incarnation. If the peer has restarted, all changes and erases are sent to it again."""
+        """Record a peer sidecar's ``incarnation``, an ID that changes when it restarts.
+
+        After a restart, all records of puts, deletes and bulk deletions are sent to that peer again.
+        """
         peer.retry_at = 0.0
         if incarnation != peer.incarnation:
             if peer.incarnation:
@@ -324,9 +344,9 @@ class Exchange:
             self._changed.set()
 
     async def _send_briefly(self, peer: Peer) -> bool:
-        """Send puts, deletes and erases to a peer that has asked for them, stopping before the peer's RPC times out.
+        """Bring a peer up to date, at its request, on which stored data has been written, deleted or erased.
 
-        Return whether the peer should ask again for more.
+        Sending stops before the peer's RPC would time out. Return True if updates remain, so that the peer asks again.
         """
         if not self._has_news(peer) and peer.sent.floors_version == self._order.floors.version:
             return False
@@ -352,7 +372,10 @@ class Exchange:
             self._changed.set()
 
     async def _send_page(self, peer: Peer, *, wants_news: bool) -> bool:
-        """Send a peer one batch of puts, deletes and erases, and return whether another call is needed."""
+        """Send a peer sidecar the next batch of records of which data was written, deleted or erased in bulk.
+
+        The peer uses them to recognize its stale copies. Return whether this method must be called again.
+        """
         order = self._order
         sent = peer.sent
         version = order.floors.version
@@ -392,7 +415,10 @@ class Exchange:
         return not is_last or receipt.has_more or sent is not peer.sent
 
     def _has_dropped_unsent(self, peer: Peer) -> bool:
-        """Return whether the bounded logs may have overwritten a local put or delete before it was sent to ``peer``."""
+        """Return whether ``peer`` may have missed a put or delete that was made on this sidecar.
+
+        These changes are sent to peers from logs of limited size, which may overwrite an entry before it is sent.
+        """
         return any(changes.own_start > position for changes, position in zip(self._order.logs, peer.sent.ends, strict=True))
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
@@ -403,7 +429,10 @@ class Exchange:
             return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
 
     def _select_floors(self, sent: _Sent) -> tuple[tuple[Floor, ...], bool]:
-        """Return the erase records for the next message to a peer, and whether they are all that it lacks."""
+        """Select the records of bulk deletions, such as of a tenant's data, that have not been sent to a peer sidecar yet.
+
+        Return as many as fit into one message, and whether that is all of them.
+        """
         selected: list[Floor] = []
         nbytes = 0
         if sent.floors_version != self._order.floors.version:

@@ -1,9 +1,10 @@
-"""Timestamps the values that a pool stores, and decides which blocks in its memory are dead: replaced, deleted or erased.
+"""Keeps a pool from serving blocks in its memory that have been replaced, deleted or erased.
 
-Every tier and peer delivers into memory, so it is enough to check the first block of a prefix or value there, before a client or
-peer gets it.
+Besides KV prefixes, a pool holds *values*: data that a client stores under a key of its own choice, and can replace or delete.
+This module timestamps them, so that stale copies can be recognized.
 
-A value is data that a client stores under a key of its own choice, and can replace or delete.
+Data from disk, object storage and peers always passes through memory before it is served. It is therefore enough to check the
+first block of each prefix or value there.
 """
 
 from __future__ import annotations
@@ -31,13 +32,14 @@ from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
 
 _ARENA_REGION = 0
-# A put that finishes within this time after an erase may have started before that erase, so its blocks count as erased too.
+# A write can race with a bulk deletion (an erase). If it finishes within this time after the deletion was issued, it may have
+# started earlier, so its blocks can be treated as deleted too.
 _ERASE_SECONDS = 1.0
 
 
 @lru_cache(maxsize=1024)
 def hash_tenant(namespace: Namespace) -> int:
-    """Return the ID by which erase records and disk records name a namespace's tenant."""
+    """Return the numeric ID of a namespace's tenant. Blocks on disk and requests to erase a tenant are recorded with it."""
     return tenant_of(get_tenant(namespace))
 
 
@@ -73,9 +75,10 @@ class GatedPool(Protocol):
 
 
 class Gate:
-    """Keeps the pool ``node`` from serving replaced, deleted or erased data.
+    """Keeps a block pool (``node``) from serving data that was replaced, deleted or erased. Use it only on the event loop.
 
-    ``origin`` identifies this pool's own entries in the sidecar's change logs. Event loop only.
+    Attributes:
+        origin: The ID that marks this pool's entries in the logs of puts and deletes, which all of a sidecar's pools share.
     """
 
     def __init__(self, node: GatedPool) -> None:
@@ -87,18 +90,20 @@ class Gate:
 
     @property
     def open_format(self) -> str:
-        """An ID for the disk files that the pool has open, or "" if any of its disk directories is out of service.
+        """An ID for the disk-tier files that the pool has open, or "" if any of its disk directories is out of service.
 
-        Each model and KV layout has its own files, so the ID combines those two with the path of the first directory.
+        The ID is derived from the model, the KV layout and the first directory's path, because each combination has its own
+        files.
         """
         disk = self._node.disk
         is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
         return self._format_name if is_open else ""
 
     def may_have(self, head: BlockKey) -> bool:
-        """Return whether the client's value whose first block has the key ``head`` may be on this pool's disk, now or later.
+        """Return whether an entry that a client stored with ``put_value`` may be on this pool's disk, now or later.
 
-        A copy in memory counts, because it may still be written to disk. The result is False for a pool without a disk.
+        ``head`` is the key of the entry's first block. A copy in memory counts, because it may still be written to disk. The
+        result is False for a pool without a disk.
         """
         disk = self._node.disk
         store = self._node.store_or_none
@@ -130,12 +135,13 @@ class Gate:
         return replaces or not has_lease or self._may_replace_unlogged_copy(keys)
 
     async def save_put(self) -> None:
-        """Wait until the record of the latest put is durable on a disk.
+        """Wait until the log entry for a client's latest put is durable on disk.
 
-        If a crash lost it, another rank or a peer could bring back the version that the put replaced.
+        The entry marks earlier data under the same key as outdated. If a crash lost it, another rank or sidecar could bring that
+        data back.
 
-        A disk that has failed does not stop the put. The record still goes to the peers, and to a log file in the sidecar's
-        socket directory.
+        If the disk has failed, return at once so that the put can proceed. The entry still goes to the other sidecars, and to a
+        log file in this sidecar's socket directory.
         """
         disk = self._node.disk
         has_failed = disk is not None and disk.index() is None and disk.describe_failure()
@@ -143,11 +149,11 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Update and return the timestamps of the latest put and the latest delete that the pool's disk has missed for good.
+        """Update and return the timestamps before which a client's key-value entry on disk may be stale.
 
-        The sidecar logs puts and deletes in ring buffers, and removes the outdated values from disk in the background. While the
-        disk is closed or has failed, log entries can be overwritten before that happens. A value on disk that is older than the
-        returned timestamps may therefore be stale.
+        The sidecar logs puts and deletes in ring buffers, and removes the entries that they supersede from disk in the
+        background. While the disk is closed or has failed, log records can be overwritten before they are applied. The result has
+        the timestamps of the latest put and the latest delete that were lost in this way.
         """
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
@@ -160,11 +166,11 @@ class Gate:
         return gaps
 
     def may_lend(self, key: BlockKey) -> bool:
-        """Return whether a block in memory may be sent to a peer.
+        """Return whether a block in memory may be sent to a peer, which it may not if it could be stale.
 
-        KV blocks may always be sent. A value that a client has stored is withheld if it may have been replaced or deleted without
-        this pool's knowledge. The peer cannot be relied on to reject it, because its fixed-size logs may have overwritten the
-        record of that put or delete.
+        KV blocks never go stale. But clients also store byte strings, which they can replace or delete through any sidecar. Such
+        data is withheld if this pool may have missed that change. The peer might not detect stale data itself, because it
+        remembers only a limited number of changes.
         """
         order = self._order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
@@ -174,9 +180,9 @@ class Gate:
         return not may_be_outdated(version, *self.update_disk_gaps(self._node.last_generation.store).fleet)
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
-        """Record the deletion of these values for the whole fleet.
+        """Record that a client has deleted the byte strings with the keys ``heads``, so that all sidecars learn of it.
 
-        Values with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
+        Those with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
         """
         order = self._order
         stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
@@ -196,16 +202,17 @@ class Gate:
         return read_version(self._get_arena(), store.layout, block)
 
     def describe_chain(self, first: BlockKey) -> tuple[Namespace, int]:
-        """Return the namespace and put timestamp to send to a peer with the prefix or value that starts at ``first``.
+        """Return the namespace and timestamp to send to a peer along with the blocks that start at the key ``first``.
 
-        Only clients' values have a timestamp, so it is 0 for KV.
+        If the blocks hold data that a client stored through the key-value API, the timestamp is that of its put. For a prompt's
+        KV cache, it is 0.
         """
         block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
 
     def is_dead(self, key: BlockKey, namespace: Namespace = NO_NAMESPACE) -> bool:
-        """Return whether memory has a block under ``key`` that was replaced, deleted or erased."""
+        """Return whether memory holds a stale block under ``key``: its data has been overwritten, deleted or erased."""
         order = self._order
         if order.is_empty or (store := self._node.store_or_none) is None:
             return False
@@ -225,10 +232,10 @@ class Gate:
         return False
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
-        """Evict the prefix or client's value with the block ``keys`` from memory if it was replaced, deleted or erased.
+        """Evict a KV prefix or a client's byte string from memory if it is stale: overwritten, deleted or erased.
 
-        Return True if no stale copy remains. Return False if its first block is stale but cannot be evicted, because it is in
-        use.
+        ``keys`` are the keys of its blocks. Return True if no stale copy remains, or False if its first block is in use and
+        cannot be evicted.
         """
         if not keys or not self.is_dead(keys[0], namespace):
             return True
@@ -241,10 +248,10 @@ class Gate:
         return any(since <= self._order.erased_at[floor.scope] for floor in floors)
 
     async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
-        """Exchange erase records with a peer before taking its blocks, and return whether that worked.
+        """Before fetching a peer's blocks, synchronize the list of erased tenants and models with it. Return whether that worked.
 
-        Raises PeerUnavailableError if the exchange failed and an erase covers this namespace, because the peer could then send
-        erased blocks.
+        Raises PeerUnavailableError if it failed and data of the tenant ``namespace`` has been erased, because the peer could then
+        send erased blocks.
         """
         exchange = self._order.exchange
         if exchange is None or await exchange.prepare_source(source):
@@ -259,10 +266,13 @@ class Gate:
         return False
 
     async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
-        """Return which of ``keys`` to accept from a peer that wants to copy a prefix or a client's value to this pool.
+        """Return which of the blocks ``keys`` to accept from a peer that wants to replicate them to this pool.
 
-        ``stamp`` is the time at which the peer's version of the value was put. An older local version is evicted. If a different
-        local version remains, only the first key is returned: the pool already has that block, so nothing is transferred.
+        The blocks hold either a KV prefix or a *value*, a byte string that a client has stored. ``stamp`` is the time at which
+        the peer's version of the value was stored.
+
+        An older local version is evicted. Any other differing local version is kept, and then only the first key is returned.
+        That transfers nothing, because the pool already has that block.
         """
         node = self._node
         store = node.generation.store
@@ -282,29 +292,35 @@ class Gate:
         return keys[:1]
 
     def check_arrival(self, key: BlockKey, block: BlockId, *, is_source_current: bool) -> None:
-        """Discard a value that a peer has just sent, whose first block is ``block``, unless it is known to be the latest."""
+        """Evict a value just received from a peer, unless it is known to be the latest version.
+
+        A value is a byte string that a client has stored and may since have replaced or deleted. ``key`` and ``block`` identify
+        its first block.
+        """
         store = self._node.last_generation.store
         if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
             return
         if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
-            # Evict the possibly stale value that the peer has sent. The reason ASKED also deletes the key from disk, whereas
-            # NEEDED affects only memory. Use NEEDED if the disk may have its own version, which may be valid.
+            # The copy from the peer may be stale, so evict it. If the local disk may have its own, possibly valid, copy, evict
+            # only from memory (Removal.NEEDED). Otherwise delete the key from both memory and disk (Removal.ASKED).
             why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
             store.ask(lambda pool, _: pool.evict((key,), why))
         elif version.stamp:
             self._order.note_put(key, version.stamp)
         else:
-            # The peer's copy has no put timestamp, so mark its age as unknown. Otherwise a later restore would take the time of
-            # its write to the local disk for that of its put, and make it look newer than it is.
+            # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown. Otherwise
+            # a later read from the local disk would use the time of the disk write, and the entry would look newer than it is.
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
-        """Return whether a put of the value with these ``keys`` may leave an older version on a disk that this pool cannot clean.
+        """Return whether overwriting the key-value entry stored under ``keys`` may leave its old version on another disk.
 
-        That is another local pool's disk, or disk files that no pool has open. Only the put's log record marks such a version as
-        stale, so the caller must sync that record, or a crash could bring the old version back. The log of puts cannot tell
-        whether an older version exists, because it overwrites its oldest entries.
+        This pool cannot delete from another local pool's disk, or from disk files that no pool has open. Only the log record of
+        the overwrite marks a version there as stale. The caller must then flush that record to disk, or a crash could bring the
+        old version back.
+
+        The log itself cannot tell whether an old version exists, because it keeps only recent writes.
         """
         for pool in self._order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
@@ -321,14 +337,17 @@ class Gate:
         return is_old and may_be_outdated(version, *self.update_disk_gaps(store).own)
 
     def _is_doubtful(self, head: BlockKey, version: Version, *, is_source_current: bool) -> bool:
-        """Return whether a peer's copy of a value may be stale, because the record of a later put or delete may be missing."""
+        """Return whether a peer's copy of a client's key-value entry may be stale.
+
+        It may be if the entry could have been overwritten or deleted since, without this sidecar having a log record of that.
+        """
         order = self._order
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A crash may have lost the log records of puts up to the time ``lost_until``, so an older value may have been replaced
-        # without a trace. The exception is a value whose own put is still logged: a put that replaces a logged one is always
-        # synced to disk first, so its record would have survived.
+        # A crash may have lost entries of the put log up to the time ``lost_until``. A value written before then may have been
+        # overwritten without a trace, so treat it as possibly stale. It can still be trusted if the log has the put that wrote
+        # it: an overwrite of a logged value is always synced to disk first, so the crash cannot have lost one.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage
@@ -337,9 +356,9 @@ class Gate:
         disk = self._node.disk
         if disk is None or order.find_change(head):
             return False
-        # The bounded logs of puts and deletes have no entry for this key, so only the local disk can show that a newer version
-        # exists. Distrust the peer's copy if the disk may have one with a later timestamp, or any copy at all if the peer's has
-        # no timestamp.
+        # Check whether the peer's copy of this key may be stale. The logs of recent puts and deletes do not mention the key, so
+        # only the local disk can reveal a newer version. If the peer's copy has no timestamp, any version on disk counts as
+        # newer.
         min_newer_stamp = stamp + 1 if stamp > UNKNOWN_STAMP else 0
         return disk.may_have(head, min_newer_stamp)
 

@@ -36,7 +36,8 @@ from kvferry.types import NodeAddress
 
 audit = logging.getLogger("kvferry.audit")
 
-# RemoveValues returns after this long and the client repeats it, because a timed-out call would end the client's session.
+# How long the RemoveValues RPC waits for a bulk deletion before it tells the client to call again. It must respond before the
+# client's timeout, which would end the client's session with the sidecar.
 _CALL_SECONDS = 3.0
 _OPEN_SECONDS = 3.0
 _DISK_SECONDS = 10.0
@@ -49,7 +50,10 @@ _DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Values are deleted from disk in large ba
 
 
 class OrderService:
-    """Connects the record of puts, deletes and erases (``order``) to a sidecar's files, peers and RPCs. Event loop only."""
+    """Saves a sidecar's history of puts, deletes and erases, exchanges it with peers, and serves the related RPCs.
+
+    The history, ``order``, is how the sidecar recognizes stale copies of stored data. Use this class only on the event loop.
+    """
 
     def __init__(
         self,
@@ -73,7 +77,7 @@ class OrderService:
             self._storage.adopt(node.disk.directories)
 
     async def run(self) -> None:
-        """Save puts, deletes and erases and exchange them with peers, until cancelled."""
+        """Keep writing the log of puts, deletes and erases to disk and syncing it with peer sidecars, until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._storage.run())
@@ -83,11 +87,14 @@ class OrderService:
                 task.cancel()
 
     async def wait_until_loaded(self) -> None:
-        """Wait until the saved deletes and erases are loaded, after which pools may open their disks."""
+        """Wait until the sidecar has loaded its saved records of which data was deleted.
+
+        KV pools must not open their disk tiers before then, because the disks may still hold that data.
+        """
         await self._storage.wait_until_loaded()
 
     async def flush(self) -> None:
-        """Save the remaining records of puts, deletes and erases and send them to the peers, before the sidecar stops."""
+        """Before shutdown, save the log of which stored data was written, deleted or erased, and send peers what they lack."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS):
                 await asyncio.gather(self._save_last(), self.exchange.flush())
@@ -114,9 +121,10 @@ class OrderService:
         return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
 
     async def remove_values(self, request: RemoveValues, _: rpc.Call) -> RemovedValues:
-        """Serve RemoveValues, which deletes all of one tenant's values in the fleet.
+        """Serve the RemoveValues RPC, which deletes all of one tenant's key-value entries on all nodes.
 
-        Raises OverloadedError if that is still in progress. The client then repeats the call to get the result.
+        Raises OverloadedError if the deletion is still running after a short wait. The client then repeats the call to get the
+        result.
         """
         if (task := self._removals.get(request.call_id)) is None:
             loop = asyncio.get_running_loop()
@@ -141,7 +149,10 @@ class OrderService:
         await self._storage.save_last(swept_version)
 
     async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
-        """Record a new erase of ``scope``, and send it to all peers. Return why the peers could not be listed, or ""."""
+        """Record a request to erase the stored data in ``scope``, such as a tenant's, and send it to all peer sidecars.
+
+        Return an error message if the peers could not be listed, and otherwise an empty string.
+        """
         exchange = self.exchange
         listing_error = await exchange.refresh_peers()
         # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
@@ -167,12 +178,12 @@ class OrderService:
         return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
-        """Resend a deletion of all of a tenant's values (remove_all) to the peers in the directory that have not received it.
+        """Resend a client's ``remove_all``, which deletes a tenant's key-value entries, to the sidecars that have missed it.
 
-        Keep trying for slightly longer than a directory entry lasts without renewal. A peer that has crashed drops out of the
-        directory in that time, so it is not reported as a problem.
+        Retries last slightly longer than the TTL of a registration in the cluster directory. A crashed sidecar's registration
+        expires in that time, so it does not count as a failure.
 
-        Return a message for each problem that remains.
+        Return an error message for each sidecar that still lacks the deletion, and one if the directory cannot list the sidecars.
         """
         exchange = self.exchange
         loop = asyncio.get_running_loop()
@@ -194,10 +205,10 @@ class OrderService:
 
 
 def _may_have_values(peer: Peer) -> bool:
-    """Return whether the directory lists a pool of this peer that may be dedicated to clients' values instead of KV.
+    """Return whether a peer may have a pool for byte strings that clients store (values), as opposed to KV blocks.
 
-    The directory entry of a store pool without an attached worker does not say what the pool holds, so such a pool is assumed to
-    hold values.
+    The cluster's directory shows what a pool holds only while a worker is attached to it. A storage pool without a worker is
+    therefore assumed to hold values.
     """
     return any(
         info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
@@ -205,9 +216,10 @@ def _may_have_values(peer: Peer) -> bool:
 
 
 def _is_disk_behind(node: CachePool) -> bool:
-    """Return whether a working disk has yet to apply this sidecar's latest puts and deletes.
+    """Return whether a healthy disk tier has yet to drop the values that recent puts and deletes have made stale.
 
-    If the bounded logs overwrote those records before the disk applied them, the disk's values could no longer be trusted.
+    The sidecar logs puts and deletes in ring buffers, which the disk tier processes in the background. If an entry is overwritten
+    before that, the sidecar can no longer tell which values on disk are stale.
     """
     store = node.store_or_none
     if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
@@ -221,9 +233,10 @@ def _holds_values(node: CachePool) -> bool:
 
 
 async def _list_values(node: CachePool, marker: bytes) -> bytearray:
-    """Return the concatenated keys of one tenant's values in a pool's memory or on its working disk.
+    """Return the concatenated keys of the key-value entries that one tenant has stored in a pool.
 
-    ``marker`` is the bytes within a key that identify the tenant.
+    This searches the pool's memory, and its disk tier if that is in service. ``marker`` is the tenant's tag, which each of those
+    keys contains.
     """
     if node.disk is not None:
         with contextlib.suppress(TimeoutError):
@@ -238,9 +251,10 @@ async def _list_values(node: CachePool, marker: bytes) -> bytearray:
 
 
 async def _remove_dead(node: CachePool, heads: bytearray) -> str:
-    """Remove from a pool's memory and disk the values that a client's remove_all has deleted.
+    """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
-    ``heads`` has the concatenated keys of the candidates' first blocks. Return why the disk may still have some, or "".
+    ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
+    the removal from disk failed.
     """
     async for keys in _split(heads):
         if dead := list(filter(node.is_dead, keys)):

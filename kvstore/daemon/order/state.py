@@ -1,4 +1,7 @@
-"""What a sidecar knows about the order of puts, deletes and erases. All its pools share it."""
+"""Tracks when data was stored, deleted or erased in bulk, so that a sidecar can recognize stale copies.
+
+All pools of the sidecar share this state.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,10 @@ class OrderStorage(Protocol):
 
 
 class OrderExchange(Protocol):
-    """Shares the record of puts, deletes and erases with other sidecars. ``exchange.Exchange`` implements and documents it."""
+    """The interface through which a sidecar catches up on the puts, deletes and erases made on other sidecars.
+
+    See its implementation, ``exchange.Exchange``, for what each method does.
+    """
 
     @property
     def was_frozen(self) -> bool: ...
@@ -46,9 +52,9 @@ class OrderExchange(Protocol):
 
 
 class OrderedPool(Protocol):
-    """What the sidecar's record of puts and deletes needs from each pool, to tell where old values may remain on disk.
+    """Lets the sidecar ask a pool whether its disk may still hold data that a client has overwritten or deleted.
 
-    ``gate.Gate`` implements and documents it.
+    See the implementation, ``gate.Gate``, for the meaning of each member.
     """
 
     @property
@@ -111,11 +117,14 @@ class Order:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the sidecar has no record of any put, delete or erase."""
+        """Whether the sidecar knows of no put or delete by a client, and of no operator's request to erase data."""
         return not self.floors and self.puts.end == self.deletes.end == self.late.end == 1
 
     def watch(self) -> asyncio.Event:
-        """Return a new event that is set whenever this state changes, as by a put, delete or erase. The caller clears it."""
+        """Return a new event that is set whenever the sidecar's record of stored and deleted data changes.
+
+        The caller must clear the event.
+        """
         event = asyncio.Event()
         self._watchers.append(event)
         return event
@@ -130,14 +139,12 @@ class Order:
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
-        """Return the tracker of the puts and deletes that the disk files ``name`` have missed, and create it if needed.
+        """Return the tracker of the client puts and deletes that a disk cache has missed, and create it if needed.
 
-        ``name`` identifies one pool's files for one model and layout. Files that have missed a put or delete may hold a stale
-        value.
+        A cache that has missed any may hold stale data. ``name`` identifies the cache: one pool's files for one model and layout.
 
-        A new tracker normally starts as up to date, because files that the sidecar's saved state does not mention hold no
-        timestamped values. If part of that state is still unread, the tracker assumes instead that no put or delete has been
-        applied to the files.
+        A cache without a saved tracker holds no data from logged puts, so its new tracker starts as up to date. While the saved
+        trackers are still being loaded, however, a new one assumes that the cache has missed everything.
         """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
@@ -156,9 +163,10 @@ class Order:
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:
-        """Log the original put of a value that was copied from a peer, so that older local versions are recognized as stale.
+        """Record when a key-value entry copied from a peer was first written, so that older local versions count as stale.
 
-        Nothing is logged if a put or delete of that value with the same or a later timestamp is already known.
+        ``head`` is the key of the entry's first block, and ``stamp`` is the time of that put. Nothing is recorded if a put or
+        delete of the entry with the same or a later timestamp is already known.
         """
         if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
@@ -168,10 +176,10 @@ class Order:
             self.notify()
 
     def may_have_closed_copy(self) -> bool:
-        """Return whether disk files that no pool has open may hold a client's value whose put is no longer logged.
+        """Return whether disk files that no pool has open may hold client data that the sidecar no longer knows about.
 
-        A new put could then replace that value without the sidecar noticing. This is possible only once the fixed-size log of
-        puts has begun to overwrite its oldest entries.
+        A client's put could then leave an older version of the same key in those files. The sidecar remembers puts in a log of
+        fixed size, so this is possible only once that log has begun to overwrite its oldest entries.
         """
         if not self.puts.horizon:
             return False
@@ -179,13 +187,15 @@ class Order:
         return any(name not in open_formats and gaps.applied >= self.puts.own_horizon for name, gaps in self.disk_gaps.items())
 
     def note_horizons(self, log_id: int, horizons: Sequence[int], own_horizons: Sequence[int]) -> None:
-        """Detect and record that this sidecar has permanently missed some of its peers' puts or deletes.
+        """Detect from a peer's message whether this sidecar has permanently missed puts or deletes, and record that.
 
-        Each sidecar keeps puts and deletes in two fixed-size logs, which can overwrite an entry before it has been sent here.
+        Sidecars exchange their clients' puts and deletes to invalidate stale copies. They keep them in fixed-size logs, so an
+        entry can be overwritten before it reaches this sidecar. Call this before adding the message's entries to the local logs.
 
-        The arguments come from a peer's message. ``horizons`` has the timestamps of the latest overwritten put and delete of any
-        sidecar, and ``own_horizons`` those of that peer. Call this before adding the message's puts and deletes to the local
-        logs.
+        Args:
+            log_id: Identifies the peer's logs.
+            horizons: The timestamps of the newest put and the newest delete that any sidecar's logs have overwritten.
+            own_horizons: The same two timestamps, for only the puts and deletes that originated at the peer.
         """
         is_complete = self.storage is None or self.storage.is_complete
         has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
@@ -196,18 +206,18 @@ class Order:
             if horizon > max(log.received, log.fleet_horizon):
                 missed = horizon
             elif own_horizon > max(last_followed, first_stamp):
-                # The peer's fixed-size log overwrote some of the peer's own puts or deletes before they were sent to this
-                # sidecar, so record them as missed. That happens when both sides of a network partition keep writing.
+                # The peer's fixed-size change log overwrote some of its own puts or deletes before this sidecar received them, so
+                # record that this sidecar has missed changes. That happens when both sides of a network partition keep writing.
                 missed = own_horizon
             log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
             log.fleet_horizon = max(log.fleet_horizon, horizon)
         self.followed.advance(log_id, own_horizons)
 
     def receive(self, log_id: int, puts: Rows, deletes: Rows) -> None:
-        """Add a batch of puts and deletes from a peer to the local logs.
+        """Add the key-value puts and deletes that a peer sidecar reports to this sidecar's change logs.
 
-        The logs have a fixed size. Very old entries, as from a peer that was unreachable for long, go to the separate log
-        ``late``, so that they do not overwrite newer entries.
+        The logs have a fixed size. Very old entries, such as those of a peer that was long unreachable, go to a separate log
+        (``self.late``), so that they do not displace newer ones.
         """
         latest = [0, 0]
         for index, (log, rows) in enumerate(zip(self.logs, (puts, deletes), strict=True)):
@@ -219,7 +229,10 @@ class Order:
         self.followed.advance(log_id, latest)
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
-        """Add the put or delete records ``rows`` to ``log``, and advance the sidecar's clock past their timestamps."""
+        """Add records of clients' puts or deletes (``rows``) to ``log``.
+
+        The sidecar's clock advances past their timestamps, so that later operations are ordered after them.
+        """
         if len(rows):
             latest = int(rows[:, STAMP].max())
             self.clock.observe(latest)
@@ -230,25 +243,27 @@ class Order:
             self.notify()
 
     def measure_age(self, floor: Floor) -> int:
-        """Return a lower bound on the nanoseconds since a known erase was issued.
+        """Return a lower bound on the age, in nanoseconds, of ``floor``, a recorded request to erase cached data.
 
-        It does not depend on any host's time of day.
+        The result does not depend on any host's wall clock.
         """
         return int((self._now() - self.issued_by[floor.scope]) * SECOND)
 
     def learn(self, floor: Floor, lead: int = 0, age: int = 0) -> None:
-        """Record the erase ``floor``, which another sidecar has issued, so that the local data that it covers becomes invalid.
+        """Apply an erase that another sidecar has issued, so that this sidecar stops serving the erased data too.
 
-        ``lead`` is how far the local clock is ahead of the sender's, and ``age`` is how long ago the erase was issued, both in
-        nanoseconds.
+        Args:
+            floor: The erase's scope, such as a tenant, and its timestamp.
+            lead: How far the local clock is ahead of the sender's, in nanoseconds.
+            age: How long ago the erase was issued, in nanoseconds.
         """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # The erase invalidates the data that this sidecar stored before ``cutoff``. That is normally now, because even a block
-        # stored after the erase was issued may be a copy of erased data. Use the time of issue instead in two cases.
-        # 1. The erase is a client's remove_all. It deletes only clients' values, whose copies keep their original timestamps.
-        # 2. A saved state file is still unread. The sidecar may then have applied this erase before it restarted, and a cutoff of
-        # now would discard all valid data stored since.
+        # An erase is a bulk deletion, and invalidates the data that this sidecar stored before ``cutoff``. That is normally now,
+        # because even a block stored after the erase was issued may be a copy of erased data. Two cases use the time of issue
+        # instead. A client's remove_all deletes only key-value entries, whose copies keep their original timestamps. And a
+        # sidecar that has not read all its saved state yet may have applied this erase before it restarted, so a cutoff of now
+        # would discard all valid data stored since.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

@@ -1,8 +1,10 @@
-"""Saves a sidecar's records of erases, puts and deletes to files, so that stale data stays invalid after a restart.
+"""Saves a sidecar's log of puts, deletes and erases (bulk deletions), so that it serves no stale data after a restart.
 
-Every disk directory gets a full copy, each written by its own thread, so that one failed or hung drive does not block the others.
-The directory of the sidecar's Unix sockets also gets the erases, and this sidecar's latest puts and deletes. Those are written to
-the page cache before the client gets its response, so they survive a crash of the process.
+Every directory of the disk tier gets a full copy. Each copy has its own writer thread, so that one failed or hung drive does not
+block the others.
+
+The directory of the sidecar's Unix sockets gets a partial copy: the erases, and this sidecar's latest puts and deletes. That copy
+reaches the page cache before the client gets its response, so it survives a crash of the process.
 """
 
 from __future__ import annotations
@@ -40,22 +42,26 @@ _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
 # The state file is rewritten at this interval with the current timestamp, so that a restarted sidecar's clock can resume from it.
 _CLOCK_SECONDS = 60
-# Saved put and delete records are loaded in batches of this size, each of which blocks the event loop for about 2 ms.
+# The sidecar's saved log of clients' puts and deletes is loaded this many records at a time. Each batch blocks the event loop for
+# about 2 ms.
 _MERGE_ROWS = 4096
-# The log file in the sidecar's socket directory keeps the records of this many puts, and of as many deletes.
+# The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
+# this many of each.
 _RECENT_RECORDS = 1 << 15
 
 
 @dataclass(eq=False)
 class _Copy:
-    """Tracks what is saved in one directory: a state file with the erase records, and a log file of puts and deletes.
+    """Tracks one directory's copy of the records that keep deleted or overwritten data invalid after a restart.
+
+    A log file lists the puts and deletes of single keys. A state file lists bulk erases, such as of a tenant's data.
 
     Attributes:
         is_ours: Whether the sidecar has locked the directory, and may write to it.
-        ends: The positions in the in-memory logs of puts and of deletes up to which entries are synced to the log file.
+        ends: How far the in-memory put log and delete log have each been synced to the log file.
         log_bytes: The size of the log file, or 0 if it must be rewritten from the start.
-        lease_end: The saved time until which the sidecar may acknowledge puts without syncing their records. After a crash, it
-            tells the next process which records may be lost.
+        lease_end: The time until which the sidecar may acknowledge puts without syncing their records. It is saved, so that after
+            a crash the next process knows which records may be lost.
         summary: A snapshot of the state at the last write of the state file, to detect when that file is out of date.
     """
 
@@ -73,9 +79,10 @@ class _Copy:
 
 
 class RecentChanges:
-    """Records this sidecar's latest puts and deletes in a file in its socket directory, so that they outlive a crash.
+    """Logs the latest puts and deletes by this sidecar's clients, so that stale data stays invalid after a crash.
 
-    The file is a ring in which puts have the even slots and deletes the odd ones.
+    The log is a ring buffer in a file next to the sidecar's Unix sockets. Puts use its even slots and deletes its odd ones, so
+    that neither overwrites the other.
     """
 
     def __init__(self, path: Path) -> None:
@@ -99,8 +106,9 @@ class RecentChanges:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
-        # Ignore a failed write, because the disks and peers still get the record of this put or delete. Nothing is logged here:
-        # the sidecar also saves its state file in this directory, and logs an error if that fails.
+        # A failed write to this crash-recovery file is tolerable, because the put or delete is also recorded on the disk tiers
+        # and peers. It is not logged, because the sidecar already logs an error if it cannot save its state file in the same
+        # directory.
         except OSError:
             return
 
@@ -111,11 +119,13 @@ class RecentChanges:
 
 
 class Storage:
-    """Loads and saves the record of puts, deletes and erases in ``order``. ``disk_dir`` is --disk-dir. Event loop only.
+    """Saves and loads a sidecar's history of puts, deletes and erases, so that stale data stays invalid after a restart.
+
+    ``order`` holds that history in memory, and ``disk_dir`` is the disk tier's directory. Use this class only on the event loop.
 
     Attributes:
-        peers: The name of each known sidecar, by control address.
-        started_at: The monotonic time at which this run began.
+        peers: The name of each known sidecar, by its RPC address.
+        started_at: The monotonic time at which this sidecar started.
     """
 
     def __init__(self, order: Order, socket_dir: Path, disk_dir: Path | None) -> None:
@@ -134,9 +144,9 @@ class Storage:
         self._merging = asyncio.Lock()
         self._is_loaded = False
         self._earlier_lease_end = 0
-        # The timestamp of the oldest put or delete in the log that the previous sidecar process left in its socket directory. A
-        # crash of that process has lost none of its later records. It is MAX_STAMP if there is no such log, or the host has
-        # rebooted.
+        # From this timestamp on, all puts and deletes of the previous sidecar process are known, even if it crashed. They are in
+        # the log file that it left beside its Unix sockets. The value is MAX_STAMP (never) if there is no such file, or if the
+        # host has rebooted.
         self._recent_since = MAX_STAMP
         self._swept_version = -1
 
@@ -146,7 +156,10 @@ class Storage:
         return self._has_searched and self._local.is_read and all(copy.is_read for copy in self._copies.values())
 
     async def run(self) -> None:
-        """Load the saved deletes and erases, and keep each directory's copy current, until cancelled."""
+        """Load the saved records of which data was deleted or erased, and keep saving new ones until cancelled.
+
+        The records keep that data invalid after a restart. Every disk cache directory gets its own copy of them.
+        """
         with contextlib.closing(self.recent):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep(self._local))
@@ -163,15 +176,18 @@ class Storage:
             self._take_over_lease()
 
     def adopt(self, directories: Iterable[Path]) -> None:
-        """Keep a copy of the change logs and erase records in each of a pool's disk directories from now on."""
+        """Start saving this sidecar's history of puts, deletes and erases in each of a pool's disk ``directories``.
+
+        That history keeps stale data on disk from being served after a restart.
+        """
         for copy in map(self._ensure_copy, directories):
             copy.is_ours = True
             copy.changed.set()
 
     async def reopen(self, directories: Sequence[Path]) -> None:
-        """Load the saved deletes and erases of disk directories that are about to serve blocks.
+        """Load the deletion records from disk cache directories before they are used, so that deleted data is not served.
 
-        Their state files are also rewritten, in case a drive was replaced.
+        This sidecar's own deletion state is also saved to them again, in case a drive was replaced.
         """
         copies = [self._ensure_copy(directory) for directory in directories]
         for copy in copies:
@@ -182,18 +198,21 @@ class Storage:
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
 
     def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
-        """Record a put or delete in the log file in the sidecar's socket directory now, so that it survives a process crash."""
+        """Log a client's put or delete to a file at once, so that the old value stays invalid if the sidecar crashes.
+
+        ``head`` is the key of the value's first block, and ``stamp`` is the operation's timestamp.
+        """
         self.recent.add(head, stamp, is_delete=is_delete)
 
     def hurry(self) -> None:
-        """Start saving the latest changes now, instead of waiting to batch them with further ones."""
+        """Start writing the latest records of puts, deletes and erases to disk now, instead of waiting to batch them."""
         for copy in (self._local, *self._copies.values()):
             copy.urgent.set()
 
     async def save(self) -> str:
-        """Wait until the records of all puts, deletes and erases so far are durable on one disk, if the sidecar has any.
+        """Wait until the log of all puts, deletes and erases so far is durable on at least one disk.
 
-        Return why they are not, or "".
+        Return an error message if that fails or times out. Return "" on success, or if the sidecar has no disk.
         """
         ends = [each.end for each in self._order.logs]
         version = self._order.floors.version
@@ -218,10 +237,10 @@ class Storage:
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
     async def save_last(self, swept_version: int) -> None:
-        """Save the records of puts, deletes and erases one last time, at a clean shutdown.
+        """Save the sidecar's history of puts, deletes and erases to disk one last time, at a clean shutdown.
 
-        ``swept_version`` is the version of the list of erases that all disks have fully applied, or -1 if there is none. If no
-        erase has been added since, the saved state notes that the disks hold no erased data.
+        The list of erases is versioned. ``swept_version`` is the version whose erased data has been removed from all disks, or -1
+        if there is none. If it is still the current version, the saved state notes that no erased data is left on disk.
         """
         order = self._order
         order.lease.last_put = 0
@@ -244,11 +263,11 @@ class Storage:
         order.lease.update(order.clock.stamp(), are_puts_saved=copy.ends[0] >= order.puts.own_end)
 
     def _take_over_lease(self) -> None:
-        """Work out up to which timestamp a crash of the previous sidecar process may have lost the records of puts.
+        """Determine up to what time the log of client writes may be incomplete, if the previous sidecar process crashed.
 
-        To avoid a disk sync for each put, a sidecar saves a *lease*: a time until which it may acknowledge puts without syncing
-        their records. A clean shutdown marks the lease as closed. If the previous process left it open, the records from that
-        period count as lost, unless the log file in the socket directory has them.
+        To avoid a disk sync per write, a sidecar saves a *lease*: a time until which it may acknowledge writes without syncing
+        the log. A clean shutdown closes the lease. If it was left open, the log entries from that period count as lost, unless
+        they survive in the second log that the sidecar keeps beside its Unix sockets.
         """
         order = self._order
         end = self._earlier_lease_end
@@ -271,9 +290,9 @@ class Storage:
         return self._copies[directory]
 
     async def _search(self) -> None:
-        """Find the disk directories of earlier sidecar processes, to load their deletes and erases now.
+        """Find the disk directories that earlier sidecar processes left, to load their logs of deleted and erased data.
 
-        The pools that own them may open much later, or never.
+        This cannot wait until a block pool opens its directory, because that may happen much later, or never.
         """
         if self._disk_dir is not None:
             for directory in await in_own_thread(partial(find_directories, self._disk_dir)):
@@ -317,8 +336,8 @@ class Storage:
             self.recent.resume(slots)
             if state is None or state.boot_id == self._boot_id:
                 self._recent_since = int(rows[0, STAMP])
-            # The log file in the socket directory has the newest puts and deletes. If the fixed-size logs in memory are full,
-            # load it after the disks' log files, whose older entries would otherwise overwrite its newer ones.
+            # The in-memory logs of puts and deletes have a fixed size. If they are full, entries that are loaded later overwrite
+            # earlier ones. This file has the newest entries, so wait for the disk tier's log files to be loaded first.
             if any(each.horizon for each in self._order.logs):
                 await self._wait_until(lambda: self._has_tried(self._copies.values()), _FULL_LOG_SECONDS)
         async with self._merging:
@@ -358,26 +377,27 @@ class Storage:
             order.merge(changes, rows[is_wanted], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
 
     def _measure_age(self, state: SavedState) -> int:
-        """Return the age of a saved state in nanoseconds, by which the caller advances the saved clock.
+        """Return the nanoseconds since ``state`` was saved to disk.
 
-        The host's time of day may have been set back since the state was saved, so the age comes from the monotonic clock. After
-        a reboot only the time of day is available, and the result has a lower limit so that timestamps never go backwards.
+        After a restart, the sidecar advances the clock that timestamps puts and deletes by this amount. It is measured with the
+        monotonic clock, because the wall clock may have been set back. After a reboot only the wall clock is usable, so a minimum
+        age is enforced to keep timestamps from going backwards.
         """
         if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
             return int((time.monotonic() - state.uptime) * SECOND)
         elapsed = time.time_ns() - state.wall_time
-        # After a reboot, advance the clock past any timestamp that the previous process may have issued without saving it.
+        # The host has rebooted. The sidecar saves its clock only periodically, so return an age large enough to move the restored
+        # clock past any timestamp that was issued after the last save.
         return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)
 
     def _summarize(self) -> object:
-        """Return a value that changes whenever the state file must be written again."""
+        """Return a summary of the state that tracks deleted data. When the summary changes, that state must be saved again."""
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # The state file records up to which entry of the fixed-size logs of puts and deletes each disk has applied them. If that
-        # record were so old that the logs had since overwritten the entry, a restarted sidecar would conclude that the disk had
-        # missed changes, and distrust its values. To keep it recent, rewrite the file whenever a log advances by a quarter of its
-        # capacity.
+        # Puts and deletes are recorded in circular logs, and the state file saves each disk's position in them. If a log
+        # overwrote the saved position, a restarted sidecar would assume that the disk had missed changes, and distrust the client
+        # data on it. So rewrite the file whenever a log advances by a quarter of its capacity.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps

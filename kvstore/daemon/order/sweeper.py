@@ -1,4 +1,7 @@
-"""Removes a pool's replaced, deleted and erased blocks in the background. Until then, ``gate.py`` hides them from readers."""
+"""Frees a pool's obsolete blocks in the background. Until then, ``gate.py`` hides them from readers.
+
+A block is obsolete once a client has overwritten or deleted its key, or a bulk erase, such as that of a tenant, covers it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ _SLICE = 256  # Checking this many keys blocks the event loop for a few millisec
 
 
 class Sweeper:
-    """Applies the fleet's erases, puts and deletes to the memory and disk of the pool ``node``. Event loop only."""
+    """Removes data from a pool's memory and disk once it has been replaced, deleted or erased anywhere in the cluster.
+
+    ``node`` is that pool. Use this class only on the event loop.
+    """
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
@@ -39,7 +45,10 @@ class Sweeper:
         self._order.reporters.append(self.report)
 
     async def run(self) -> None:
-        """Remove replaced, deleted and erased blocks from memory and disk, until cancelled."""
+        """Remove stale blocks from memory and disk, until this task is cancelled.
+
+        A block is stale if its data was overwritten, deleted by key, or erased in bulk, for example for a whole tenant.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sweep_memory())
             group.create_task(self._sweep_disk())
@@ -112,7 +121,10 @@ class Sweeper:
             await asyncio.sleep(0)
 
     def _discard_dead(self, keys: Iterable[BlockKey]) -> int:
-        """Discard those of ``keys`` that were replaced, deleted or erased, and return how many blocks that frees."""
+        """Discard the blocks under ``keys`` whose data has been replaced, deleted or erased.
+
+        Return their number, including those that cannot be freed yet because they are in use.
+        """
         dead = []
         for key in keys:
             self._held.pop(key, None)
@@ -127,9 +139,9 @@ class Sweeper:
         return num_discarded + len(held)
 
     async def _sweep_disk(self) -> None:
-        """Remove from disk the values that have been replaced or deleted since their write.
+        """Keep removing from disk the key-value entries that clients have since overwritten or deleted.
 
-        The disk tier itself applies erases.
+        Bulk deletions, such as of a tenant's data, are handled by the disk tier itself.
         """
         if (disk := self._node.disk) is None:
             return
@@ -177,15 +189,17 @@ class Sweeper:
         if not dead or disk.index() is not index:
             await asyncio.sleep(0)
             return {}
-        # Discard the values from memory first, because the disk does not delete a block that is still in memory.
+        # Drop the deleted or overwritten entries from memory first, because the disk tier does not delete a block that is still
+        # in memory.
         self._discard_dead(dead)
         await disk.delete(dead)
         return {head: stamps[head] for head in dead if has_old_record(head)}
 
     def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
-        """Read one batch from a log of puts or deletes, and return the timestamp of each affected value by its first block's key.
+        """Read one batch from a log of clients' puts or deletes, and return when each affected key-value entry was changed.
 
-        The puts and deletes that this pool has made itself are left out.
+        An entry can span several blocks, so the result identifies it by the key of its first block. Changes made through this
+        pool are left out.
         """
         rows, origins = changes.read(start, min(start + _SLICE, end))
         rows = rows[origins != self._node.gate.origin]

@@ -1,8 +1,11 @@
-"""Pools and their state. ``base`` is a pool that only transfers, and ``cache`` adds allocation, caching and the lower tiers.
+"""The sidecar's pools of KV blocks. Read ``base.py`` first.
 
-``memory`` registers a pool's memory. ``store`` and ``ledger`` hold the arena's blocks and grants, and ``device_grants`` a GPU's.
+``base`` is a pool that only transfers blocks. ``cache`` adds allocation, caching and the tiers below memory, such as disk.
+``memory`` registers a pool's memory for transfers.
 
-A *generation* is a pool's contents for one layout and fingerprint. A *grant* lets one peer write given blocks for a limited time.
-Blocks that a peer or a departed worker may still access are in *quarantine*. A *member* is an engine that shares a store pool.
-Read ``base.py`` first.
+A *grant* lets one peer write given blocks for a limited time. ``store`` and ``ledger`` track the blocks and grants in host
+memory, and ``device_grants`` tracks the grants in GPU memory.
+
+A *generation* is a pool's contents for one KV layout and model fingerprint. Blocks are in *quarantine*, and cannot be reused,
+while a peer or a departed worker may still access them. A *member* is one of the engines that share a pool as their KV store.
 """

@@ -45,7 +45,7 @@ __all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
 
 log = logging.getLogger(__name__)
 
-# How long closing a pool waits for its aborted transfers, and for each thread that forwards a worker's written pages. Those
+# How long a closing pool waits for its aborted transfers to end, and for each thread that sends a worker's KV to exit. Those
 # threads never block on a send, so they exit quickly.
 _JOIN_SECONDS = 1.0
 # The longest interval between checks for expired transfers and cached blocks. Periodic checks are needed because releasing a
@@ -68,17 +68,21 @@ class WorkerSession:
     bells: DoorbellReader
     over: asyncio.Future[None]
     device_engine: Engine | None = None
-    """The sender for the device memory that the worker has exported for GPUDirect."""
+    """The transfer engine that sends KV straight from the worker's GPU memory, if the worker has shared it for GPUDirect."""
     device_grants: DeviceGrants | None = None
-    """Tracks which blocks of the worker's GPU memory peers may write, if the worker has exported it for receiving too."""
+    """Tracks which of the worker's GPU blocks peers may write. It is None unless the worker receives KV by GPUDirect."""
     device_views: dict[int, tuple[Engine, DeviceGrants]] = field(default_factory=dict)
-    """The sender and the tracker of incoming writes for each *view*: a set of KV cache groups that is exported separately."""
+    """The sender and the tracker of incoming writes for each separately exported part (view) of the worker's GPU cache.
+
+    A view is a set of KV cache groups. View 0 uses ``device_engine`` and ``device_grants`` instead.
+    """
     _callbacks: dict[Callable[[], None], None] = field(default_factory=dict)
 
     def find_device(self, view: int) -> tuple[Engine | None, DeviceGrants | None]:
-        """Return the sender and the tracker of incoming writes for the GPU memory of one set of KV cache groups (``view``).
+        """Return the transfer engine that sends from the worker's GPU memory, and the tracker of peers' writes to it.
 
-        Each is None unless the worker has exported that memory for the purpose.
+        ``view`` selects the memory of one set of KV cache groups. Each result is None unless the worker has shared that memory
+        with the sidecar for that direction.
         """
         return self.device_views.get(view, (None, None)) if view else (self.device_engine, self.device_grants)
 
@@ -98,9 +102,10 @@ class WorkerSession:
 
 
 def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[[DoorbellReader], None]) -> WorkerSession:
-    """Create a worker's session, and call ``start`` on the reader of its reports of written KV pages.
+    """Create the session of an engine worker that is attaching to the pool.
 
-    Raises PeerUnavailableError if the host lacks the memory, file descriptors or threads.
+    The session has a reader that receives the worker's notifications of newly written KV pages. The callback ``start`` starts
+    that reader. Raises PeerUnavailableError if the host lacks the memory, file descriptors or threads.
     """
     loop = asyncio.get_running_loop()
 
@@ -108,8 +113,9 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
         loop.call_soon_threadsafe(session.end, error)
 
     reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    # Start the thread that reads the worker's reports of written KV pages lazily if the engine allocates its own blocks, as vLLM
-    # does. Only connectors of earlier kvferry releases send such reports for these engines, so the thread would usually be idle.
+    # The reader's thread receives the worker's notifications that KV pages are ready to send. Engines that allocate their own
+    # blocks, such as vLLM, send none unless they use an older kvferry connector. For those engines, start the thread only on
+    # first use.
     reader.starts_on_use = worker.gives_blocks
     session = WorkerSession(number, worker, reader, loop.create_future())
     try:
@@ -156,31 +162,32 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
 
 
 def supports_order(worker: WorkerInfo, pool: Layout) -> bool:
-    """Return whether a worker can use a pool whose KV tensors have the axis order of the layout ``pool``.
+    """Return whether a worker can use a pool with the layout ``pool``, judging only by the order of the KV tensors' axes.
 
-    A worker that sets the preference ``pool_order`` can adapt to any order. Other workers need that of their own layout.
+    A worker that states a preferred order (``worker.pool_order``) also accepts any other. For all other workers, the pool's order
+    must match that of their own KV cache.
     """
     return bool(worker.pool_order) or worker.layout.order == pool.order
 
 
 @dataclass(eq=False)
 class BasePool:
-    """A pool that sends and receives blocks. Event loop only; other threads use its thread-safe block store.
+    """A pool of KV blocks in shared memory (the *arena*), which it sends to and receives from peers.
 
-    This base class caches nothing. It holds the staging slots or KV cache of an engine that allocates the blocks itself. The
-    *arena* is the pool's shared memory.
+    This base class has no prefix cache. It holds the staging buffers or KV cache of an engine that allocates the blocks itself.
+    Use it only on the event loop; other threads use its thread-safe block store.
 
     Attributes:
-        new_generation: Creates the block store, sender and receiver for one model and layout in the arena.
-        start_reader: Starts the reader of a new worker's reports of written pages.
+        new_generation: Creates the block store, sender and receiver for one model and KV layout.
+        start_reader: Starts the thread that reads a worker's notifications that KV pages are ready to send.
         control: The gRPC target of this pool.
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
-        place: Called with the PCI address of an engine's GPU. If the arena is on another NUMA node, it returns a function that
-            reallocates the arena on the GPU's node, with the signature of ``grow``.
-        min_bytes: The size to grow to for a worker that leaves allocation to the sidecar.
-        annotate: Adds the sidecar's fields to the directory entry.
-        changed: Set when the pool's directory entry has changed.
-        drained: Set when a drain has finished.
+        place: Takes a GPU's PCI address. If the arena is on another NUMA node, it returns a variant of ``grow`` that allocates on
+            the GPU's node.
+        min_bytes: The size to which the arena grows if the sidecar, and not the engine, allocates the blocks.
+        annotate: Adds sidecar-wide fields to the pool's entry in the cluster's node directory.
+        changed: Set when that entry has changed.
+        drained: Set when the pool has finished draining.
     """
 
     address: NodeAddress
@@ -217,21 +224,22 @@ class BasePool:
         # The pool's blocks for the current model and layout. None before the first worker, and while either changes.
         self.generation_or_none: PoolGeneration | None = None
         self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
-        # The pending result of a thread that is closing the previous model's state or growing the pool's memory.
+        # The future of the background work in progress, which either cleans up after the previous model or grows the pool's
+        # memory.
         self._pending: asyncio.Future[None] | None = None
         # True if the pool's shared memory may be missing, in which case it is allocated when the next worker attaches. That can
         # happen when enlarging the pool fails, because the old memory is freed before the new is allocated.
         self._may_lack_arena = False
         self._num_sessions = 0
-        # The closed readers of the shared-memory rings in which workers, now detached, reported their written KV pages. They are
-        # kept until their threads have exited, so that closing the pool can join those threads.
+        # Each worker reports its written KV pages through a shared-memory ring, which a reader thread consumes. These are the
+        # readers of workers that have detached. They stay here until their threads exit, so that closing the pool can join them.
         self._closed_readers: list[DoorbellReader] = []
         # Wakes the task that frees the blocks of expired incoming transfers and read leases.
         self._new_deadline = asyncio.Event()
         self._next_sweep = -math.inf
 
     def describe(self) -> NodeInfo:
-        """Return the pool's directory entry."""
+        """Return the entry that announces this pool to routers and peers in the cluster's node directory."""
         return self.annotate(NodeInfo(self.address, self.control, self.endpoint, None, not self.lifecycle.takes_work))
 
     @property
@@ -313,16 +321,16 @@ class BasePool:
             )
 
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
-        """Attach a worker. The pool keeps its blocks if the worker has the same layout and fingerprint as the last one.
+        """Attach a worker to the pool, and keep the cached blocks if its KV layout and model match the previous worker's.
 
-        The pool starts empty, however, if the new or the previous worker allocates blocks itself. Such an engine could overwrite
-        cached blocks, or use blocks that its predecessor's peers may still write.
+        The cache is always cleared if either worker allocates blocks itself instead of through the sidecar. Such a worker could
+        overwrite cached blocks, or use blocks to which the previous worker's peers may still write.
 
         Raises:
             OverloadedError: Another worker is attached.
             MemoryUnavailableError: The pool's memory is too small.
-            PeerUnavailableError: The node is draining, the ring buffer for the worker's page reports cannot be created, or the
-                pool must be reset while a detached worker can still access its blocks.
+            PeerUnavailableError: The node is draining, the ring buffer in which the worker reports computed KV cannot be created,
+                or the cache must be cleared while a detached worker can still access its blocks.
         """
         self.require_vacant()
         needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else self.min_bytes
@@ -370,7 +378,7 @@ class BasePool:
     def serves(self, store: Store) -> bool:
         """Return whether the sidecar may allocate blocks in ``store``.
 
-        It may if that is the pool's current block store, and a worker is attached that leaves allocation to the sidecar.
+        It may not if the pool has replaced ``store``, if no engine worker is attached, or if the worker allocates blocks itself.
         """
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
@@ -399,8 +407,8 @@ class BasePool:
         """Close the pool's block store and links, and join the threads that read workers' reports of written pages."""
         if self.generation_or_none is not None:
             await asyncio.to_thread(self.generation_or_none.close)
-        # Waiting for aborted transfers may time out safely, because one that is still connecting will never read the pool's
-        # memory.
+        # Wait for aborted outgoing transfers to stop reading the pool's memory. The wait may time out on a transfer that is still
+        # connecting to its peer. That is safe, because such a transfer will never start to read.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()

@@ -1,4 +1,7 @@
-"""A cache pool: blocks that the sidecar allocates and caches, for a KV store, for weights or for the reference engine."""
+"""A block pool in which the sidecar, and not the engine, allocates and caches the blocks.
+
+It holds stored KV, model weights, or the KV cache of kvferry's own reference inference engine.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +50,14 @@ class PrefetchOutcome(Enum):
 
 @dataclass(eq=False, kw_only=True)
 class CachePool(BasePool):
-    """A pool whose blocks the sidecar allocates and caches, with the disk and object tiers that ``open_tiers`` returns.
+    """A pool of KV blocks that the sidecar manages as a prefix cache, with optional disk and object store tiers.
 
-    ``replicas`` counts the hot prefixes that it has copied to peers.
+    A sidecar's first pool has this class even if the engine manages the blocks itself. It then only transfers them and caches
+    nothing.
 
-    A sidecar's first pool always has this class. If its worker allocates the blocks itself, the pool only transfers them and
-    caches nothing.
+    Attributes:
+        open_tiers: Opens the pool's disk tier and object store tier.
+        replicas: The number of hot prefixes that the pool has copied to peers.
     """
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
@@ -71,8 +76,8 @@ class CachePool(BasePool):
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
-        # Add the pool to the sidecar-wide list that is checked for stale values only after its disk and object tiers have opened.
-        # A pool that fails to open is then not left in that list.
+        # The sidecar checks the pools in this list for data that clients have since overwritten or deleted. Join the list last,
+        # so that a pool whose disk or object tier fails to open is not left in it.
         self.order.pools.append(self.gate)
 
     def describe(self) -> NodeInfo:
@@ -134,13 +139,16 @@ class CachePool(BasePool):
         counts: bool = True,
         extends: bool = False,
     ) -> tuple[BlockId, ...]:
-        """Protect the cached prefix of ``keys`` from eviction for ``seconds`` on behalf of ``owner``, and return its blocks."""
+        """Return the cached blocks that match a prefix of ``keys``, and protect them from eviction for ``seconds``.
+
+        ``owner`` identifies the request or transfer that needs the blocks.
+        """
         blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts, extends=extends)
         self._sweep_within(seconds)
         return blocks
 
     def is_dead(self, key: BlockKey) -> bool:
-        """Return whether memory has a block under ``key`` that was replaced, deleted or erased."""
+        """Return whether the block under ``key`` is still in memory although its data has been replaced, deleted or erased."""
         return self.gate.is_dead(key)
 
     def discard(self, keys: Collection[BlockKey]) -> int:
@@ -177,9 +185,10 @@ class CachePool(BasePool):
         return num_in_memory + (num_on_disk_alone or 0)
 
     async def retire_head(self, head: BlockKey) -> None:
-        """Remove a value's first block from memory and all disk directories, waiting for its readers, before it is replaced.
+        """Invalidate a stored value that a client is about to overwrite, by removing its first block from memory and disk.
 
-        Raises PeerUnavailableError if a directory that may have that block cannot be written.
+        ``head`` is that block's key. The removal waits for reads of the block to finish. Raises PeerUnavailableError if a disk
+        directory that may have the block is not writable.
         """
         store = self.generation.store
         disk = self.disk

@@ -11,13 +11,16 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Deletions"]
 
-# A pending deletion keeps new readers from its blocks for this long. While earlier readers remain, the deleting caller retries
-# within this time, which renews it.
+# A block cannot be deleted while it is being read. So that the delete is not starved, each attempt locks out new readers for this
+# long. The caller retries within this time until the existing readers have finished.
 _SECONDS = 1.0
 
 
 class Deletions:
-    """The keys whose deletion has begun recently and has not ended."""
+    """Tracks the keys of blocks that are being deleted, so that new readers are kept away and cannot delay the deletion.
+
+    An entry expires unless the deleting caller renews it.
+    """
 
     def __init__(self) -> None:
         self._until: dict[BlockKey, float] = {}

@@ -31,16 +31,17 @@ _REGION = 0
 class DeviceGrants:
     """Tracks incoming transfers into an engine's GPU KV cache. Thread-safe.
 
-    Each transfer has a *grant*, a peer's right to write given blocks. No record is kept per block, because a cache can have
-    millions.
+    Each transfer has a *grant*, a peer's permission to write certain blocks. No background task expires these grants, so the
+    caller that opened one must revoke it.
 
-    A peer's RDMA rkeys cover the whole cache, so the byte range that each grant opens for writing does too. No background task
-    expires these grants, so the caller that opened one must revoke it.
+    The transport does not confine a peer to its granted blocks, because the peer's RDMA rkeys cover the whole cache. No state is
+    kept per block, because a cache can have millions.
 
     Args:
         identity: The address, layout and fingerprint of the device memory.
         endpoint: Where peers connect.
-        settled: Called outside the lock, on any thread, once no write to a grant can land.
+        settled: Called with a grant's ID once none of its writes can still arrive. It runs on any thread, without this object's
+            lock.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class DeviceGrants:
         self._error: KvferryError | None = None
 
     def receive(self, request: Receive) -> Grant:
-        """Allow a peer to write the request's GPU blocks, and return that grant.
+        """Create and return a grant, which lets a peer write KV into the request's GPU blocks.
 
         Raises ProtocolError if the blocks are invalid, or an earlier transfer may still write them. After :meth:`close`, it
         raises the error that was passed to that method.
@@ -92,7 +93,7 @@ class DeviceGrants:
     def conclude(self, grant: Grant) -> bool:
         """Return whether an incoming transfer has ended, so that the peer can no longer write its blocks.
 
-        If it has ended in failure, raise its error once instead.
+        If the transfer has failed, the first call after its end raises its error, and later calls return True.
         """
         with self._lock:
             if grant.grant in self._writable:
@@ -121,7 +122,8 @@ class DeviceGrants:
         for grant, epoch in list(self._writable.items()):
             self.quiet(grant, epoch)
 
-    # The following methods implement the Gate protocol, through which the receiver reports writes and failures.
+    # The transport's receiver calls the following methods to report peers' writes and failures. They implement its callback
+    # interface, ``Gate``.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         self._step(self._table.arrived, grant, epoch, span, nbytes, self._clock.now(), source)

@@ -1,7 +1,7 @@
-"""Lets several ranks each write their shard (part) of the same blocks, which are cached once all parts are committed.
+"""Lets several ranks each write their shard of the same KV blocks, which are cached once all shards are committed.
 
-The sidecar allocates the blocks under an owner of its own. Each writer holds them too until it is done, so they are not reused
-while any may still write (invariant I1). No writer waits for another.
+The sidecar allocates the blocks and keeps a reference to them. Each rank also keeps one until it is done, so the blocks are never
+reused while a rank may still write to them (invariant I1). No rank waits for another.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ _WAIT_SECONDS = 10.0
 
 @dataclass(eq=False, slots=True)
 class _Write:
-    """Blocks into which several ranks each write their shard. ``missing`` numbers the shards that no rank has begun yet."""
+    """An unfinished write in which several ranks each store their KV shard in the same blocks.
+
+    ``missing`` has the indices of the shards that no rank has started to write.
+    """
 
     owner: OwnerId
     store: Store
@@ -46,9 +49,11 @@ class _Write:
 
 
 class JointWrites:
-    """Tracks the blocks of the pool ``node`` into which several ranks are each writing their shard.
+    """Tracks unfinished writes in which several ranks each store their KV shard in the same blocks. Event loop only.
 
-    ``release`` frees an owner's blocks. Event loop only.
+    Args:
+        node: The pool that contains the blocks.
+        release: Frees the blocks that were reserved under a given ID.
     """
 
     def __init__(self, node: CachePool, release: Callable[[OwnerId], None]) -> None:
@@ -61,7 +66,11 @@ class JointWrites:
         self._has_warned = False
 
     def find(self, request: ReservePart) -> _Write | None:
-        """Return the oldest unfinished write of the request's blocks that still needs the requesting rank's shard, or None."""
+        """Return the oldest unfinished write that the requesting rank can join, or None.
+
+        Several ranks fill the same blocks, each with its own KV shard. A rank can join a write that has the requested block keys
+        and still lacks its shard.
+        """
         return next((each for each in self._by_keys.get(request.keys, ()) if each.admits(request) and self._is_held(each)), None)
 
     def reserve(self, request: ReservePart) -> Acquired:
@@ -99,7 +108,7 @@ class JointWrites:
         return True
 
     def forget(self, writer: OwnerId) -> None:
-        """Abandon the unfinished write, if any, of a rank that gives up its blocks without having committed its shard."""
+        """Abandon a write that several ranks share, if the rank ``writer`` releases the blocks before committing its shard."""
         if (write := self._by_writer.get(writer)) is not None:
             self._end(write)
 

@@ -52,13 +52,13 @@ class DeadlockDetector:
 
     def __init__(self) -> None:
         self._failures: dict[OwnerId, tuple[float, float]] = {}
-        """The times of each owner's first and latest failed allocation."""
+        """For each request that cannot get blocks, the times of its first and latest failed allocation."""
 
     def refused(self, owner: OwnerId, blocks: int, waiting: Sequence[Grant], usable: int, now: float) -> Grant | None:
-        """Record a failed allocation of ``blocks`` blocks, and return the incoming transfer (grant) to preempt, if any.
+        """Record a failed allocation of ``blocks`` blocks, and return the grant to revoke if a deadlock is suspected, or None.
 
-        ``waiting`` are the grants that hold blocks but have received no data, and ``usable`` is the pool's usable capacity in
-        blocks.
+        A grant reserves blocks for KV that a peer will send. ``waiting`` are the grants that have received no data yet.
+        ``usable`` is the pool's usable capacity in blocks.
         """
         self._failures = {other: times for other, times in self._failures.items() if now - times[1] <= _ABANDONED_SECONDS}
         since, _ = self._failures.get(owner, (now, now))
@@ -70,7 +70,7 @@ class DeadlockDetector:
         return max(waiting, key=lambda grant: len(grant.blocks), default=None)
 
     def served(self, owner: OwnerId) -> None:
-        """Record a successful allocation."""
+        """Stop suspecting the request ``owner`` of being deadlocked, because its block allocation has succeeded."""
         self._failures.pop(owner, None)
 
 
@@ -83,11 +83,10 @@ class _Quarantine:
 
 
 class Quarantines:
-    """Records and logs, by owner, the blocks that are kept from reuse (quarantined) because another process may access them.
+    """Tracks and logs quarantined blocks, which cannot be reused yet because another process may still access them.
 
-    Use it under the block store's lock.
-
-    Most quarantines end within the same locked section because no write was in flight. Those are not logged.
+    Use it under the block store's lock. Most quarantines end before that lock is released, because no write was in flight. Those
+    are not logged.
     """
 
     def __init__(self) -> None:
@@ -114,7 +113,7 @@ class Quarantines:
         self._unlogged.clear()
 
     def grant_of(self, owner: OwnerId) -> GrantId | None:
-        """Return the grant under which a peer may still write the owner's blocks, if any."""
+        """Return the ID of the incoming transfer that may still write to the blocks of the request ``owner``, or None."""
         entered = self._all.get(owner)
         return entered.grant if entered else None
 
@@ -137,13 +136,13 @@ class GrantNumbers:
 
 @dataclass(slots=True)
 class GrantLedger:
-    """Reserves and frees the blocks of incoming transfers (grants), and opens and closes their memory for peers' writes.
+    """Reserves and frees the blocks of incoming transfers, and controls when peers may write to them.
 
-    A grant is a peer's time-limited right to write given blocks. Use this class under the block store's lock.
+    Each transfer has a *grant*: a peer's time-limited right to write given blocks. Use this class under the block store's lock.
 
     Attributes:
         on_checked: Called outside the lock with the checksums of a grant's received pages.
-        unadopted: Grants whose blocks the worker has not taken over yet, by owner.
+        unadopted: Maps a request to its grant until the engine's worker takes over the blocks.
         failures: The errors of recently failed grants.
         running: The checksums that are being computed as pages arrive, by grant and sending rank.
         due: The checksum computations that the block store must finish once it has released its lock.
@@ -172,9 +171,9 @@ class GrantLedger:
     def create(
         self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
     ) -> tuple[Grant, list[GrantId]]:
-        """Allow a peer to write blocks that the request already holds.
+        """Create a grant, which lets a peer write KV to blocks that are already allocated to the request.
 
-        Return that new grant, and the IDs of the grants whose waiters the caller must wake.
+        Return the new grant and a list of grant IDs. The caller must wake the tasks that await the outcome of the listed grants.
         """
         number, epoch = self.numbers.next()
         grant = Grant(number, epoch, request, blocks, tokens, cached_tokens, every)
@@ -192,9 +191,10 @@ class GrantLedger:
         self.quarantines.leave(owner, self.clock.now())
 
     def apply(self, commands: Iterable[Command]) -> list[GrantId]:
-        """Execute the commands of the state machine for incoming transfers (grants).
+        """Carry out the actions that the state machine for incoming transfers has returned.
 
-        Return the IDs of the grants whose waiters the caller must wake after it has released the store's lock.
+        Return the IDs of the transfers whose state has changed. The caller must wake the tasks that wait for them, but only after
+        it has released the block store's lock.
         """
         changed = self._execute(commands)
         self.quarantines.log_new()
@@ -226,7 +226,7 @@ class GrantLedger:
         return changed
 
     def advance_checksums(self, number: GrantId, source: Layout | None, *, wrote_all_layers: bool = False) -> None:
-        """Start hashing the layers or blocks that a writer has completed."""
+        """Start computing checksums of the layers or blocks that have fully arrived for the incoming transfer ``number``."""
         if not wrote_all_layers and (progress := self.grants.find_progress(number, source)):
             grant, num_layers = progress
             if running := self._get_running(grant, source):
@@ -237,9 +237,10 @@ class GrantLedger:
                 running.advance_tokens(end_token)
 
     def _get_running(self, grant: Grant, source: Layout | None) -> RunningChecksums | None:
-        """Return the incremental checksums of the pages that one sending rank writes, and start them on first use.
+        """Return the object that checksums an incoming transfer's pages as they arrive, creating it on first use.
 
-        Return None if they cannot be computed incrementally.
+        There is one for each sending rank, which is identified by its KV layout ``source``. Return None if the checksums cannot
+        be computed incrementally.
         """
         writers = self.running.setdefault(grant.grant, {})
         if source not in writers:
@@ -270,9 +271,11 @@ class GrantLedger:
             )
 
     def break_deadlock(self, owner: OwnerId, blocks: int, now: float) -> list[GrantId]:
-        """Record a failed allocation and, if it appears deadlocked, preempt an incoming transfer that has received no data.
+        """Record a failed block allocation and, if it appears deadlocked, abort an incoming transfer to free its blocks.
 
-        Return the IDs of the transfers whose waiters the caller must wake.
+        Two nodes deadlock if each cannot prefill because it has reserved its blocks for KV from the other. Only a transfer that
+        has received no data is aborted. Return the IDs of the transfers that have ended, so that the caller can wake the tasks
+        that wait for them.
         """
         waiting = [grant for grant in self.unadopted.values() if self.grants.is_untouched(grant.grant, grant.epoch)]
         victim = self.deadlocks.refused(owner, blocks, waiting, self.pool.usable, now)

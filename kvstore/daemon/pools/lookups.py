@@ -62,12 +62,18 @@ class Lookups:
         self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
 
     def serve(self, store: Store) -> None:
-        """Follow a new block store after a change of model or layout, and record why the old one's blocks are gone."""
+        """Switch to tracking lookups in ``store``, which replaces the previous block store when the model or KV layout changes.
+
+        If only the layout has changed, remember the discarded blocks' keys, so that later misses on them are attributed to that
+        change.
+        """
         before = self._store
         self._store = store
         self._position = 0
         if before is None or before.fingerprint != store.fingerprint:
-            return  # Record no miss causes after a change of fingerprint, because the old model's keys are never looked up again.
+            # The model has changed, so the old block keys are never looked up again and no cache miss on them will need
+            # explaining.
+            return
         keys = before.ask(lambda pool, _: list(islice(pool.stored(), _MAX_LOST_KEYS)))
         detail = render_differences(differences(before.layout, store.layout)) or "the memory layout changed"
         self.misses.note(keys, MissReason.LAYOUT, self._clock.now(), detail)
@@ -75,9 +81,12 @@ class Lookups:
     def answered(
         self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], restored: tuple[int, ...] = (), seconds: float = 0.0
     ) -> None:
-        """Record the outcome of a lookup of ``keys`` that the pool has just served for ``owner``.
+        """Record the hits and the causes of the misses in a finished prefix lookup of ``keys``.
 
-        ``restored`` counts the blocks from disk, from peers and from objects, for which the lookup waited ``seconds``.
+        Args:
+            owner: Identifies the request, and whether its prefill or its decode made the lookup.
+            restored: The numbers of blocks that were fetched from disk, from peers and from the object store.
+            seconds: How long the lookup waited for those blocks.
         """
         request = request_of(owner)
         if self._store is None or not keys or is_probe(request):
@@ -96,9 +105,9 @@ class Lookups:
             use.blocks[part.missed] += part.blocks
 
     def count_reuse(self, request: Acquire, acquired: Acquired) -> None:
-        """Add a prompt that an engine is about to prefill to the counts of prompt blocks and of hits by tier.
+        """Update the cache hit statistics of each storage tier for a prompt that an engine is about to prefill.
 
-        Clients' Lease calls are not counted, because each rank repeats them for the same prompt.
+        Store clients' reads (the Lease RPC) are not counted, because each rank repeats them for the same prompt.
         """
         if is_probe(request_of(request.owner)):
             return

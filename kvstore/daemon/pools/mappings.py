@@ -20,36 +20,42 @@ _TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)
 
 
 class Mappings:
-    """Tracks which engines (members) of a shared pool may still have its memory mapped. Event loop only.
+    """Tracks which of the engines that share a pool may still have its memory mapped. Event loop only.
 
-    A file lock on the shared memory signals that a worker can still access it. The sidecar gives each worker a descriptor that
-    holds an anonymous lock, and the worker replaces that lock with one that identifies its engine. A worker of an earlier release
-    keeps the anonymous lock, which is attributed to every engine that was waiting for a descriptor when it was taken.
+    A worker holds a file lock on the shared memory for as long as it can access it. The sidecar takes the first lock before it
+    passes the file descriptor on, and the worker replaces that lock with one that identifies its engine.
+
+    Workers of earlier releases do not replace it, so their engine is unknown. Such a lock counts for every engine that was
+    waiting for a descriptor when it was taken.
     """
 
     def __init__(self) -> None:
         self._arena: Arena | None = None
         self._numbers = count(arena_locks.FIRST_UNCLAIMED)
-        # A worker holds a numbered file lock for as long as it can access the pool's memory. For each lock that does not identify
-        # the worker's engine, this has the engines to which the worker may belong.
+        # Each worker holds a file lock while it can access the pool's memory. The lock is anonymous until the worker replaces it
+        # with one that names its engine. This maps each anonymous lock's number to the engines that might hold it.
         self._unclaimed: dict[int, frozenset[int]] = {}
         self._waiting: set[int] = set()
         self._num_expected = 0  # Counts the workers that have attached, but have not requested the pool's memory descriptor yet.
 
     def expect(self, membership: int) -> None:
-        """Record that a worker has attached, and will request the descriptor of the pool's shared memory once."""
+        """Record that a worker has joined the pool, and has yet to request the file descriptor of its shared memory.
+
+        ``membership`` is the number that identifies the worker's engine in this pool.
+        """
         self._waiting.add(membership)
         self._num_expected += 1
 
     def leave(self, membership: int) -> None:
-        """Record that the engine with the number ``membership`` has left, so that it is no longer expected to map the pool."""
+        """Stop expecting an engine to map the pool's shared memory, because it has left. ``membership`` is its ID in the pool."""
         self._waiting.discard(membership)
 
     @contextmanager
     def open(self, arena: Arena) -> Iterator[int]:
-        """Yield a descriptor of the pool's shared memory for the next worker, with a file lock that shows while it is in use.
+        """Yield a file descriptor of the pool's shared memory, to pass to an engine worker that is attaching.
 
-        Raises OSError if this process lacks resources.
+        The descriptor carries a file lock, from which the sidecar can tell whether the worker still has access to the memory.
+        Raises OSError if this process lacks the resources to open or lock it.
         """
         number = next(self._numbers)
         try:
@@ -74,9 +80,9 @@ class Mappings:
     def is_mapped(self, membership: int) -> bool:
         """Return whether a worker of the engine with the number ``membership`` may still access the pool's shared memory."""
         numbers = [number for number, members in self._unclaimed.items() if membership in members]
-        # A file lock signals that a worker can still access the memory. Each worker starts with an anonymous lock, takes its
-        # engine's lock, and then drops the first. Checking the locks in that same order cannot miss a worker that is just
-        # switching.
+        # A worker holds a file lock for as long as it can access the shared memory. It starts with a temporary lock, which it
+        # drops only after taking the lock that identifies its engine. Check the temporary locks first, so that a worker that
+        # switches during this check is not missed.
         return any(map(self._is_locked, (*numbers, membership)))
 
     def _is_locked(self, number: int) -> bool:

@@ -1,9 +1,10 @@
-"""Attaches the workers of a cache pool, and decides when the blocks of one that has left may be reused.
+"""Attaches workers (engine ranks or clients) to a cache pool, and decides when a departed one's blocks may be reused.
 
-Workers with an ``engine_id`` all join one session: the ranks of an engine, and the engines of a host. The blocks that an engine
-holds stay reserved until its last worker leaves, because any of them may be copying. A worker that was frozen until its session
-ended goes on copying when it wakes, so those blocks are kept from reuse until it has closed the pool's shared memory or exited
-(invariant I1).
+Several engines of a host can share a pool, and each worker names its engine with an ``engine_id``. An engine's blocks stay
+reserved until its last worker leaves, because any of its workers may be copying them.
+
+A worker that is disconnected while its process is frozen goes on copying when it wakes. Its engine's blocks are therefore not
+reused until it has closed the pool's shared memory or exited (invariant I1).
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ class _Engine:
 
 
 class Members:
-    """Tracks the engines that share the cache pool ``node``.
+    """Tracks the engines that share one cache pool, which is passed as ``node``. Event loop only.
 
-    ``release`` frees the blocks of an owner whose engine has left. Event loop only.
+    After an engine has left, the ``release`` callback frees the blocks that each of its requests still held.
     """
 
     def __init__(self, node: BasePool, release: Callable[[OwnerId], None]) -> None:
@@ -48,8 +49,8 @@ class Members:
         # Each engine that joins the pool gets a number, which its workers include in their calls. The numbers start at random, so
         # that a delayed call from before a restart of the sidecar is not attributed to an engine that has joined since.
         self._numbers = count(1 + int(secrets.token_hex(4), 16))
-        # Maps each engine that has left, but may still map the pool's memory, to the owners whose blocks cannot be reused until
-        # it stops.
+        # An engine that has disconnected can still access the pool's shared memory until it unmaps it. For each such engine, this
+        # lists the users of blocks, such as its requests, whose blocks must not be reused until then.
         self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}
 
     @asynccontextmanager
@@ -74,9 +75,9 @@ class Members:
             self._engines[worker.engine_id] = engine
         self._node.mappings.expect(engine.membership)
         try:
-            # A KV store's workers get their engine's membership number. They include it in the owner IDs of their blocks, so that
-            # the sidecar knows which blocks to free when the engine leaves. A prefill or decode worker gets 0, because its owner
-            # IDs come from the router.
+            # A worker that uses the pool as a KV store is told the number that identifies its engine (membership). It includes
+            # that number in the ID of each block allocation, so that the sidecar can free those blocks when the engine leaves. A
+            # prefill or decode worker gets 0, because the router chooses its allocation IDs.
             names_holds = worker.engine_id or worker.role is Role.STORE
             yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:
@@ -86,9 +87,9 @@ class Members:
                 self._drop(engine.membership, session)
 
     def require(self, owner: OwnerId) -> None:
-        """Check that the engine whose number is part of the block owner ID ``owner`` is still attached to the pool.
+        """Check that the engine that made the request ``owner`` is still attached to this shared pool.
 
-        If it is not, release that owner's blocks and raise PeerUnavailableError.
+        If it is not, release the request's blocks and raise PeerUnavailableError.
         """
         membership = membership_of(owner)
         if membership and all(engine.membership != membership for engine in self._engines.values()):
@@ -118,10 +119,10 @@ class Members:
             self._node.detach(session)
 
     def _is_of(self, owner: OwnerId, membership: int) -> bool:
-        """Return whether the blocks of ``owner`` belong to the departing engine with the number ``membership``.
+        """Return whether ``owner``, an ID under which blocks are allocated, belongs to an engine that is leaving the pool.
 
-        An owner ID normally contains its engine's number. Those of prefill and decode requests do not, so they match only once no
-        engine is left in the pool.
+        ``membership`` is the number that identifies that engine in the pool, and most owner IDs contain it. Those of prefill and
+        decode requests name no engine, so they match only when the last engine has left.
         """
         is_unnamed = owner in (prefill_owner(request_of(owner)), decode_owner(request_of(owner)))
         return membership_of(owner) == membership or (is_unnamed and not self._engines)

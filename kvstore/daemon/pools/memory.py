@@ -54,7 +54,10 @@ _REGION = 0  # The pool's shared memory is its only registered region, and so ha
 
 
 class DeviceMemory(NamedTuple):
-    """The sender, write permissions and receiver for a GPU KV cache that a worker has exported for GPUDirect RDMA."""
+    """The objects with which the sidecar transfers KV directly to and from a worker's GPU cache by GPUDirect RDMA.
+
+    ``engine`` sends, ``receiver`` receives, and ``grants`` tracks which blocks peers may write.
+    """
 
     engine: Engine
     grants: DeviceGrants
@@ -150,10 +153,10 @@ class PoolMemory:
         return PoolGeneration(regions, store, engine, receiver)
 
     def require_rdma(self) -> None:
-        """Raise ConfigError unless the sidecar has an RDMA port for GPUDirect, or could use one that comes up later.
+        """Raise ConfigError if the sidecar cannot use RDMA, which GPUDirect needs.
 
-        It also raises if the kernel's RDMA subsystem is not loaded yet. The engine rank then repeats its request to register its
-        GPU cache once the subsystem is there.
+        A sidecar without an RDMA port passes if it watches for new ports and the kernel's RDMA subsystem is loaded. If that
+        subsystem loads later, the engine's rank asks again to register its GPU cache.
         """
         if not (self.adapters or (self.adapters.is_following and has_rdma_stack())):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
@@ -270,10 +273,10 @@ def find_nodes(pci_address: str, *, is_shared: bool = False) -> tuple[NumaNode, 
 
 
 def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
-    """Register the pool's memory with every usable RDMA port, or else only with the other transports of ``policy``.
+    """Register the pool's memory for transfers, and fall back to transports other than RDMA if no RDMA port is usable.
 
-    If the policy allows only RDMA, transfers fail until a port comes up. In that case, a port that is already up but cannot be
-    used raises KvferryError.
+    If ``policy`` allows only RDMA, there is no fallback. A port that is up but unusable then raises KvferryError. If no port is
+    up, the call succeeds, but transfers fail until one comes up.
     """
     # Find the usable RDMA ports by registering a single page, because a trial with the whole pool would pin its memory twice.
     # Only if the real registration then fails, repeat the trial with the whole pool, to find the ports that fit the locked-memory

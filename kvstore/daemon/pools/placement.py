@@ -1,7 +1,7 @@
-"""Collects the GPUs of the ranks that share a store pool, so that each rank's part of it lies on its own NUMA node.
+"""Places each rank's part of a shared store pool on the NUMA node of that rank's GPU.
 
-The first rank's OpenRank allocates the whole pool, and pages that a NIC has pinned cannot move. That call therefore waits briefly
-for those of the other ranks, which an engine makes at about the same time.
+The whole pool is allocated when the first rank registers with the sidecar (the OpenRank RPC), and its pages cannot move once a
+NIC has pinned them. That RPC therefore waits briefly for the other ranks to register and name their GPUs.
 """
 
 from __future__ import annotations

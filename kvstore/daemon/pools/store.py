@@ -1,7 +1,7 @@
-"""Thread-safe access to a pool's blocks and grants for one model and layout, which is called a *generation*.
+"""Thread-safe access to a pool's blocks and to its *grants*, which let a peer write given blocks for a limited time.
 
-A grant is a peer's time-limited right to write given blocks. One lock covers the blocks and the grants. Nothing under it blocks
-or copies KV.
+This state lasts for one *generation*, during which the pool serves one model and KV layout. A single lock protects all of it.
+Code that holds the lock never waits or copies KV.
 """
 
 from __future__ import annotations
@@ -75,20 +75,21 @@ _EXPIRED = DeadlineExceededError("the hold expired while a peer may still be rea
 
 
 class Store:
-    """Allocates and caches a pool's blocks for one layout and model, at the start of the memory ``region``. Thread-safe.
+    """Allocates and caches a pool's KV blocks for one layout and model. Thread-safe.
 
     It also tracks grants. A grant is a peer's time-limited right to write given blocks.
 
     Args:
+        region: The ID of the registered memory region that holds the blocks, from offset 0.
         settled: Called outside the lock, on any thread, when a grant completes or fails and when a failed grant's blocks are
-            freed. For a grant in :attr:`counted`, it is also called when pages arrive.
-        checks: Computes checksums, and is required for ``verify``. If given, the router's test requests (probes) are always fully
-            verified.
+            freed. Add a grant to :attr:`counted` to also get a call whenever some of its KV arrives.
+        verify: Which received blocks to check against the sender's checksums. This requires ``checks``.
+        checks: Computes checksums. If given, the router's test requests are fully verified, whatever ``verify`` says.
         policy: The eviction policy.
-        quotas: Maximum number of blocks per namespace.
+        quotas: Maximum number of blocks per tenant namespace.
 
     Attributes:
-        stored_layout: The layout of the blocks on disks and in objects. Only its axis order can differ from ``layout``.
+        stored_layout: The layout of the blocks on disk and in object storage. Only its axis order can differ from ``layout``.
     """
 
     def __init__(
@@ -118,17 +119,18 @@ class Store:
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self.counted: set[GrantId] = set()
-        """The incoming transfers whose waiters are notified each time that pages arrive, and not only when the transfer ends."""
-        # The owners whose blocks cannot be reused, because a detached worker may still access them. Each maps to whether a peer
-        # may still read the blocks too.
+        """The incoming transfers that report progress: their waiters are woken whenever KV arrives, and not only at the end."""
+        # The requests whose blocks must not be reused, because a disconnected engine worker may still access them. The value is
+        # True if a peer may also still be reading those blocks.
         self._fences: dict[OwnerId, bool] = {}
-        # The owners that acquired blocks before an erase of their namespace, each with the time of acquisition. Those blocks are
-        # never cached.
+        # The block owners, such as requests, that already held blocks when their tenant's data was erased, each with the time
+        # since which it has held them. Their blocks must not enter the prefix cache, because that would bring erased data back.
         self._void: dict[OwnerId, float] = {}
         self.copied_at = np.zeros(layout.blocks)
-        """When each block was last copied in from a lower tier or a peer.
+        """The time at which each block was last copied into memory from a lower tier or a peer.
 
-        Such a block's content may predate an erase even if the block was cached after it.
+        Erasing a tenant's data must recognize such copies, because a block that was cached after the erase request can still hold
+        data from before it.
         """
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
@@ -144,10 +146,10 @@ class Store:
         *,
         replaces: OwnerId | None = None,
     ) -> Acquired:
-        """Give ``owner`` the cached prefix of ``keys`` and enough new blocks to total ``blocks``, until it releases them.
+        """Reserve ``blocks`` blocks for ``owner``, such as a request: the cached prefix of ``keys``, and then new blocks.
 
-        Raises OutOfBlocksError if the pool has no room. If that keeps happening, an incoming transfer that appears deadlocked may
-        be aborted to free its blocks.
+        They stay reserved until they are released. Raises OutOfBlocksError if the pool has no room. If that keeps happening, an
+        incoming transfer that appears deadlocked may be aborted to free its blocks.
         """
         done: list[GrantId] = []
         try:
@@ -170,10 +172,10 @@ class Store:
             return self._pool.extend(owner, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
-        """Publish the owner's written ``blocks`` in the prefix cache under ``keys``.
+        """Add the fully written ``blocks``, which are allocated to ``owner``, to the prefix cache under ``keys``.
 
-        Nothing is cached if the layout has sliding-window layers. A hand-off omits those layers' pages outside the window, so a
-        later request could hit a block that lacks KV which it needs.
+        Nothing is cached if the model has sliding-window layers. A hand-off omits their KV outside the window, so a later request
+        could hit an incomplete block.
         """
         with self._lock:
             self._ledger.require_adopted(owner)
@@ -185,15 +187,18 @@ class Store:
     def seal_copies(
         self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None
     ) -> None:
-        """Cache blocks that were filled from a lower tier or a peer, and record that they are copies."""
+        """Cache blocks that were copied from a slower storage tier or a peer, and record when they were copied.
+
+        The record lets a request to erase older data tell these copies from newly computed KV.
+        """
         self.seal(owner, blocks, keys, after)
         self.copied_at.put(blocks, self._clock.now())
 
     def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
-        """Keep the owners that acquired blocks before an erase from adding those blocks to the cache.
+        """Prevent requests that were running during an erase from putting the erased data back into the cache.
 
-        ``is_erased`` gets an owner's namespace and the time at which it acquired its blocks, and returns whether an erase has
-        followed.
+        ``is_erased(namespace, time)`` returns whether a request's namespace has been erased since the time at which it acquired
+        its blocks.
         """
         with self._lock:
             starts = {owner: self._pool.held_since(owner) for owner in self._pool.owners()}
@@ -204,7 +209,7 @@ class Store:
             return any(map(self._is_void, self._void))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Release the blocks that ``owner`` holds. If they still belong to an incoming transfer, cancel that transfer instead.
+        """Release the blocks of ``owner``, a request or transfer. If an incoming transfer still has them, cancel it instead.
 
         Blocks that another process may still access stay reserved. Set ``wanted`` if a request is about to acquire the same
         blocks, so that they are not evicted in between to enforce their tenant's quota.
@@ -222,26 +227,27 @@ class Store:
         self._notify(done)
 
     def is_quarantined(self, owner: OwnerId) -> bool:
-        """Return whether a peer may still access the blocks that the owner held."""
+        """Return whether the blocks that the request ``owner`` held are withheld from reuse, as a peer may still access them."""
         with self._lock:
             return self._pool.is_quarantined(owner)
 
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Return the owner's blocks, or an empty tuple if they are reserved only because another process may access them.
+        """Return the blocks that are allocated to the request ``owner``.
 
-        Raises StaleGrantError if they belong to an incoming transfer that the owner has not awaited yet.
+        Return () if they only wait to be freed until another process can no longer access them. Raises StaleGrantError if they
+        are the destination of a peer's transfer, and the request has not yet waited for its completion.
         """
         with self._lock:
             self._ledger.require_adopted(owner)
             return () if self._pool.is_quarantined(owner) else self._pool.blocks_of(owner)
 
     def namespace_of(self, owner: OwnerId) -> Namespace:
-        """Return the namespace for which the owner holds blocks."""
+        """Return the namespace (tenant) on whose behalf ``owner``, such as a request, has acquired its blocks."""
         with self._lock:
             return self._pool.namespace_of(owner)
 
     def quarantine(self, owner: OwnerId, why: KvferryError) -> None:
-        """Keep the owner's blocks, if it has any, from being reused, because a peer may still read them."""
+        """Keep any blocks of the request or transfer ``owner`` from being reused, because a peer may still read them."""
         with self._lock:
             if owner in self._fences:
                 self._fences[owner] = True
@@ -250,7 +256,10 @@ class Store:
                 self._ledger.quarantines.log_new()
 
     def release_quarantine(self, owner: OwnerId) -> None:
-        """Free the owner's blocks that were kept from reuse for a peer. Call this once the peer can no longer read them."""
+        """Free the blocks of ``owner``, a request or transfer, that were kept from reuse because a peer might read them.
+
+        Call this once the peer can no longer read them.
+        """
         with self._lock:
             if owner in self._fences:
                 self._fences[owner] = False
@@ -258,9 +267,9 @@ class Store:
                 self._ledger.leave_quarantine(owner)
 
     def fence(self, owner: OwnerId, why: KvferryError) -> bool:
-        """Keep an owner's blocks from reuse until :meth:`lift_fence`, because a detached worker may still access them.
+        """Prevent reuse of the blocks of ``owner``, such as a request, because a worker that has detached may still access them.
 
-        Return False, and do nothing, if the worker was not using them.
+        This lasts until :meth:`lift_fence` is called. Return False, and do nothing, if the worker was not using the blocks.
         """
         with self._lock:
             if owner in self._ledger.unadopted or self._pool.is_quarantined(owner):
@@ -271,9 +280,10 @@ class Store:
             return True
 
     def lift_fence(self, owner: OwnerId) -> None:
-        """Free the blocks of ``owner`` that were kept from reuse because a detached worker could still access them.
+        """Free blocks that were kept from reuse because a disconnected engine worker could still access their memory.
 
-        Call this once that worker has lost its access. The blocks stay reserved if a peer may still be reading them.
+        Call this once that worker has lost its access. ``owner`` is the holder of the blocks, such as a request. They stay
+        reserved if a peer may still be reading them.
         """
         with self._lock:
             if not self._fences.pop(owner):
@@ -282,8 +292,8 @@ class Store:
     def evict(self, keys: Collection[BlockKey]) -> int:
         """Evict the blocks ``keys`` and their descendants in the prefix tree, and return the number evicted.
 
-        Blocks stay if they are in use or have a hard pin, which forbids eviction. Use by a detached worker does not keep a block
-        cached.
+        Blocks that are in use or pinned against eviction stay cached. A block that only a disconnected worker may still access
+        leaves the cache, but its memory stays reserved.
         """
         return self.ask(lambda pool, _: pool.evict(keys) + pool.unlink(keys, self._fences))
 
@@ -326,7 +336,7 @@ class Store:
             return self._pool.read_changes(position, max_events)
 
     def stored_prompts(self, known: Collection[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the key chains of the cached prefixes whose last key is not in ``known``."""
+        """Return the block keys of each cached prefix. Skip prefixes whose last key is among those already ``known``."""
         with self._lock:
             return self._pool.stored_prompts(known)
 
@@ -364,7 +374,7 @@ class Store:
             return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts, extends=extends)
 
     def renew(self, owner: OwnerId, seconds: float) -> None:
-        """Extend a lease until ``seconds`` from now."""
+        """Extend the lease that protects the blocks of the request ``owner`` from eviction, until ``seconds`` from now."""
         with self._lock:
             self._pool.renew(owner, self._clock.now() + seconds)
 
@@ -408,9 +418,9 @@ class Store:
         return grant
 
     def receive(self, request: Receive) -> Grant:
-        """Allow a peer to write blocks that the engine has allocated, and return that grant.
+        """Create and return a grant, which lets a peer write KV to blocks that the engine has allocated.
 
-        Raises ProtocolError if the blocks are invalid or already held.
+        Raises ProtocolError if the block IDs are invalid or the blocks are already in use.
         """
         require_whole_blocks(self.layout, request)
         size = self.layout.block_tokens
@@ -458,9 +468,10 @@ class Store:
         return True
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...] | None:
-        """Pass a completed incoming transfer's blocks to the worker and return them, or return None if pages are missing.
+        """Make the worker the owner of the blocks that an incoming transfer has filled, and return their IDs.
 
-        Raises the transfer's error if it failed, and StaleGrantError if it is unknown.
+        Return None if the transfer is not complete yet. Raise the transfer's error if it failed, and StaleGrantError if it is
+        unknown.
         """
         with self._lock:
             return None if (owner := self._adopt(grant, epoch)) is None else self._pool.bind(owner)
@@ -493,8 +504,8 @@ class Store:
     def expire(self, read: Collection[OwnerId] = ()) -> float | None:
         """Free the blocks of expired incoming transfers and leases, and return the seconds until the next deadline, or None.
 
-        ``read`` lists the owners whose blocks are still being sent to a peer. If such an owner expires, its blocks are kept from
-        reuse instead of freed.
+        ``read`` has the IDs of the block reservations that an outgoing transfer is still reading. If one of those expires, its
+        blocks are kept from reuse instead of freed.
         """
         with self._lock:
             now = self._clock.now()
@@ -509,11 +520,11 @@ class Store:
             log.warning("reclaimed the blocks of an expired hold: %s", logs.shown(owner=owner))
         return min(deadlines) - now if deadlines else None
 
-    # The following methods implement the Gate protocol, through which the receiver reports writes and failures. Events for grants
-    # that have ended are ignored.
+    # The transfer receiver calls the following methods (its Gate interface) to report the writes and failures of incoming KV
+    # transfers. Reports about a transfer that has already ended are ignored.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
-        """Record that a peer has written the pages ``span`` of the incoming transfer ``grant``."""
+        """Record that a peer has written the KV of the layers and tokens in ``span``. ``grant`` is the incoming transfer's ID."""
         with self._lock:
             if commands := self._grants.arrived(grant, epoch, span, nbytes, self._clock.now(), source):
                 done = self._ledger.apply(commands)

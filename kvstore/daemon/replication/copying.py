@@ -79,8 +79,9 @@ def receiving(
 ) -> Iterator[Ticket]:
     """Allocate the blocks of ``keys`` that this pool lacks, and yield the ticket that lets a peer write them.
 
-    ``is_source_current`` says whether the sidecar has synchronized its records of deletes and erases with that peer. If it has
-    not, the peer may send a client's value that was already deleted, so a value too old to check is dropped on arrival.
+    The blocks may hold a value that a client stored by key and has since deleted. Set ``is_source_current`` if this sidecar and
+    the peer have synchronized their deletion records. Otherwise a received value is dropped if it is too old to rule out a
+    deletion.
 
     Raises the errors of :meth:`CachePool.open_grant`, such as OutOfBlocksError if the pool has no room.
     """

@@ -61,14 +61,17 @@ class Migration:
         self._node = node
         self._directory = directory
         self._random = random
-        self._moved: set[BlockKey] = set()  # The last key of each migrated prefix.
+        self._moved: set[BlockKey] = set()  # The prefixes that have been migrated, each identified by the key of its last block.
         # For each target node, the prefixes that it has rejected. Each prefix's last key maps to the reason.
         self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}
         self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
         self._prompts = 0
 
     async def run(self) -> None:
-        """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
+        """Send this draining node's cached prefixes to another node, until cancelled or no node accepts more.
+
+        Prefixes that are cached in the meantime are sent too.
+        """
         try:
             # This property is read only because it raises if no worker is attached, which ends the migration.
             _ = self._node.generation
@@ -115,7 +118,10 @@ class Migration:
         return sorted(zip(sample, rooms, strict=True), key=lambda pair: pair[1], reverse=True)
 
     async def _move_to(self, info: NodeInfo, room: int) -> bool:
-        """Migrate up to ``room`` blocks, skipping prefixes that do not fit. Return False if another node should be tried."""
+        """Copy this draining node's cached prefixes to the node ``info``, which has space for ``room`` blocks.
+
+        Prefixes that do not fit there are skipped. Return False if another node should be tried.
+        """
         channel = rpc.connect(info.control)
         refused = self._refused.setdefault(info.address, {})
         taken = 0
@@ -170,8 +176,8 @@ class Migration:
                 async for ticket in tickets:
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
                     if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
-                        # Skip the prefix, because it was or may have been replaced, deleted or erased. Check that only now,
-                        # because the target node may have sent new records of deletes and erases before it responded.
+                        # Do not migrate data that may have been overwritten or deleted. This is checked only after the target
+                        # node's response, because that node may have just reported deletions that this one had missed.
                         return 0
                     if missing:
                         await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
@@ -193,10 +199,12 @@ class MigrationReceiver:
         self._known: NodeInfo | None = None
 
     async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
-        """Yield the ticket that lets a draining peer write the missing blocks of a prefix, and return once they are cached.
+        """Receive a cached prefix from a peer sidecar that is draining.
+
+        Yields one ticket, which permits the peer to write the blocks that this pool lacks. Returns once they are cached.
 
         Raises:
-            PeerUnavailableError: The source is not a compatible draining node.
+            PeerUnavailableError: The peer is incompatible or is not draining.
             KvferryError: The blocks could not be allocated, or the transfer failed.
         """
         gate = self._node.gate

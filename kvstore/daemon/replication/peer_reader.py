@@ -77,21 +77,25 @@ class StripedRead:
     namespace: Namespace
     asked: int = 0
     first_peer: NodeInfo | None = field(default=None, init=False)
-    # The ranges of blocks received from peers, by the index of their first transferred block.
+    # The ranges of the prefix that peers have sent. Each is keyed by the position in the prefix of the first block that was sent.
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
-        """Keep a range of blocks that a peer has sent until all earlier ranges of the prefix have arrived and it can be cached.
+        """Keep a range of blocks from a peer until it can be cached, which is once all earlier ranges have arrived.
 
         Args:
             first: The index of the range's first block in the prefix.
             there: The number of the range's leading blocks that were already cached locally, and so were not sent.
-            held: Releases the range's blocks when it is closed.
+            owner: The ID under which the local pool has allocated ``blocks``.
+            held: Closing this releases the blocks.
         """
         self._parts[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
     def seal(self, stored: int) -> int:
-        """Cache the received ranges that follow the first ``stored`` blocks without a gap, and return the new prefix length."""
+        """Extend a cached prefix of ``stored`` blocks with the blocks received from peers, and return its new length.
+
+        Peers send their parts in parallel, so this stops at the first block that has not arrived.
+        """
         while (stripe := self._parts.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
             first = stored
             stored = stripe.first + len(stripe.blocks)
@@ -121,7 +125,10 @@ class PeerReader:
         self._cooldowns: dict[NodeAddress | str, float] = {}
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
-        """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
+        """Fetch the blocks of ``keys`` from the fastest peers, and return how many leading blocks are now cached locally.
+
+        The first ``stored`` blocks are already cached, and are not fetched.
+        """
         node = self._node
         store = self._node.generation.store
         if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
@@ -136,11 +143,11 @@ class PeerReader:
                     num_cached = reading.seal(stored)  # Cache the blocks that have arrived, even if the read was cancelled.
             if reading.first_peer is None or store.count_prefix(keys[:1]):
                 return num_cached
-            # The peer that sent the first block had an outdated value, which was dropped on arrival. Try the other peers.
+            # The first block was discarded on arrival, because the peer that sent it had an outdated copy. Try the other peers.
             offers = [offer for offer in offers if offer.peer is not reading.first_peer]
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
-        """Read as much of blocks [first, end) as is faster than recomputing."""
+        """Fetch the prompt's blocks [first, end) from peer sidecars, but only as far as that is faster than recomputing."""
         # Normally the range is split among several peers. If it exceeds half of the local pool, use only one, because the pool
         # may lack the blocks for several such transfers at once.
         pace = self._node.costs
@@ -155,7 +162,10 @@ class PeerReader:
                 group.create_task(self._read_stripe(reading, stripe, offers))
 
     async def _read_stripe(self, reading: StripedRead, stripe: Stripe, offers: Sequence[Offer]) -> None:
-        """Read a range of blocks from its assigned peer. If that fails, try the other peers in ``offers``."""
+        """Read a range of blocks (``stripe``) from its assigned peer, and fall back to other peers if that fails.
+
+        ``offers`` says how many of the prompt's blocks each peer has.
+        """
         started = self._clock.now()
         misses = self._node.lookups.misses
         if reading.until - started < _BASE_SECONDS or reading.asked >= _MAX_READS:
@@ -182,9 +192,9 @@ class PeerReader:
             await self._read_range(reading, stripe.first, stripe.end, others)
 
     async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
-        """Read a range of blocks from a peer, and return how many of its leading blocks the peer has.
+        """Fetch a range of blocks from a peer, all or none, and return how many of its leading blocks the peer has.
 
-        They are transferred only if the peer has all of them.
+        A result below the length of the range means that nothing was transferred.
         """
         node = self._node
         first = 0 if stripe.first == reading.stored else stripe.first

@@ -185,10 +185,10 @@ def can_use(theirs: WorkerInfo, ours: WorkerInfo) -> bool:
 
 
 def same_blocks(theirs: Layout, ours: Layout) -> bool:
-    """Return whether two layouts hold the same data under a key, in pages that can be copied.
+    """Return whether cached blocks can be copied from a peer with the KV layout ``theirs`` into the layout ``ours``.
 
-    Keys cover the model and block size but not the rank's shard. Layouts with sliding windows never match, because hand-offs skip
-    the pages outside the window.
+    Both must hold the same layers and KV heads, which equal block keys do not guarantee. Layouts with sliding windows never
+    qualify, because a transfer skips the pages outside the window.
     """
     return (
         theirs.block_tokens == ours.block_tokens

@@ -86,10 +86,11 @@ class ReadServer:
     async def _send_from_disk(
         self, disk: DiskTier, pool: PoolGeneration, request: ReadBlocks, deadline: float
     ) -> HandoffReport | None:
-        """Restore missing blocks from disk while sending them.
+        """Serve a peer's read of blocks that are not all in memory, by sending them as they are loaded from disk.
 
-        Returns None if all blocks were in memory or some could not be restored in time. Nothing is restored without a worker, or
-        when the engine manages allocation and may be using any block.
+        Returns the transfer's report, or None if all blocks were in memory or some could not be loaded in time. It also returns
+        None if no worker is attached to the pool, or if the engine allocates the pool's blocks itself, so that none is safe to
+        load into.
         """
         keys = request.keys
         saved = request.saved_seconds
@@ -130,9 +131,9 @@ class ReadServer:
 
 
 class Relay:
-    """Sends a peer the blocks of ``request`` while they are still being read from disk.
+    """Sends a peer the blocks that it has requested, starting before all of them have been read from disk.
 
-    ``owner`` holds the blocks, and ``seconds`` is the transfer's timeout.
+    ``owner`` is the ID under which the blocks are reserved in the local pool. ``seconds`` is the transfer's timeout.
     """
 
     def __init__(
@@ -149,10 +150,11 @@ class Relay:
         self._sending: asyncio.Task[HandoffReport] | None = None
 
     def on_progress(self, held: int, there: int) -> None:
-        """Let the transfer send the blocks that the disk restore has completed so far.
+        """Forward to the peer the blocks that have been read from disk so far.
 
-        ``held`` is the number of allocated blocks, and ``there`` the number of leading ones that are ready. Sending starts only
-        if all requested blocks are allocated.
+        Args:
+            held: How many of the requested blocks have host memory allocated. Sending starts only once all of them do.
+            there: How many leading blocks are ready to send.
         """
         if there and not self._node.gate.may_lend(self._first_key):
             return

@@ -1,9 +1,9 @@
 """Replicates cached prefixes to peers, on an operator's request or because they are hot.
 
-The peer fetches the blocks at background priority and in steps, so that neither pool holds them for long. An interrupted copy
+The peer fetches a prefix at background priority and in batches, so that neither side pins blocks for long. An interrupted copy
 leaves a shorter prefix, which is still usable.
 
-The source's address comes from the directory, so a caller cannot direct the fetching node to an unlisted peer.
+The peer looks up the source's address in the cluster directory, so an RPC caller cannot make it connect to an arbitrary host.
 """
 
 from __future__ import annotations
@@ -216,7 +216,10 @@ class Fetcher:
 
 
 def _require_usable(store: Store, theirs: WorkerInfo, address: NodeAddress) -> None:
-    """Raise a mismatch error unless the worker ``theirs`` can use the blocks of ``store``."""
+    """Check that the node at ``address``, whose engine ``theirs`` describes, can use copies of this pool's blocks.
+
+    Raise a mismatch error if its model or KV layout is incompatible.
+    """
     require_same_fingerprint(store.fingerprint, theirs.fingerprint, str(address))
     require_compatible(store.layout, theirs.layout, str(address))
     if not same_blocks(theirs.layout, store.layout):

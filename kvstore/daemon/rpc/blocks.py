@@ -102,8 +102,8 @@ class BlocksService:
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
             blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, key.hex(), wanted.pin))
-            # The response gives the number of unpinned blocks. If the prefix is only on disk, memory had none, so report its
-            # length on disk.
+            # An unpin request returns the number of blocks that it has unpinned. If none of the prefix's blocks were in memory,
+            # count those on disk instead.
             if keeper and not wanted.pin and keeper.forget(key) and not blocks:
                 blocks = len(await Catalog(self._view_pool()[0], self._index()).find_chain(key.hex()))
             if keeper:
@@ -128,8 +128,8 @@ class BlocksService:
         extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
         blocks = 0
-        # To keep the disk copies, give lack of memory (NEEDED) as the reason for the eviction. The disk tier deletes its copy of
-        # a block that is evicted by request.
+        # The disk tier deletes its copy of a block that is evicted explicitly. To keep the disk copies, report this eviction as
+        # caused by memory pressure (``Removal.NEEDED``).
         if wanted.keep_disk:
             blocks = self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
         elif isinstance(self._node, CachePool):

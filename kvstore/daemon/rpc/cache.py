@@ -67,9 +67,9 @@ _ARENA_REGION = 0
 # The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
 _MAX_LISTED_HEADS = 1 << 15
 _LIST_NODES_SECONDS = 1.0
-# A client's read (Lease RPC) may have to wait for free blocks to restore its prefix into. Blocks that have been in use for longer
-# than this are not waited for, and the read is shortened instead: their holder may never free them, or may itself be waiting for
-# this read.
+# Loading a prefix back into a full pool for a client means waiting for others to release blocks. Blocks that have been in use for
+# longer than this are not waited for, because their user may never release them, or may itself be waiting for this load. The
+# client gets a shorter prefix instead.
 _LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 
@@ -134,10 +134,11 @@ class CacheServices:
         return [part.run() for part in parts if part is not None]
 
     def forget(self, owner: OwnerId) -> None:
-        """Clean up after the request or client call ``owner``, which is releasing its blocks.
+        """Clean up when a request or client call releases its blocks. ``owner`` is its ID.
 
-        This cancels its pending restore, abandons any blocks that it was writing jointly with other ranks, and stops timing its
-        prefill. If it has asked for its blocks to stay cached for some time, they are also protected from disk eviction.
+        Its unfinished work is cancelled: loading blocks from slower tiers, writing blocks together with other ranks, and
+        measuring its prefill time. If it has asked for its blocks to stay cached for some time, they are protected from eviction
+        on disk too.
         """
         if self.keeper is not None:
             self.keeper.retain(owner)
@@ -208,8 +209,9 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        # Timestamp the client's new value, but do not wait for the record of this put to reach a disk. A crash cannot bring the
-        # old version back, because a client that uses the Seal RPC has already deleted that version durably.
+        # If these blocks hold a byte string that a client has put (a value), timestamp the new version. There is no need to wait
+        # for the timestamp to reach a disk. Callers of this RPC have already deleted the old version durably, so a crash cannot
+        # bring it back.
         if is_value:
             self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
@@ -251,9 +253,9 @@ class CacheServices:
                 await self._pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = Named(request.names, request.shard_salts) if request.names else None
-            # With ``waits``, the restorer keeps retrying if the pool lacks free blocks or a tier is slow. Turn that off for a
-            # read of a hybrid model's sliding window or recurrent state (``request.after`` is set), and report a miss: the engine
-            # would rather recompute those than wait.
+            # A lookup normally waits if the pool lacks free blocks or a storage tier is slow. A lookup of a hybrid model's
+            # sliding window or recurrent state, which sets ``request.after``, reports a miss instead. The engine would rather
+            # recompute those than wait.
             held = await self._restorer.acquire(
                 wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
             )
@@ -267,9 +269,9 @@ class CacheServices:
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            # Another client replaced the value during this read. A value's first block has a header that determines the keys of
-            # its other blocks, so the ones found here belong to the old version. Return only the first block, from whose new
-            # header the reader can request the right ones.
+            # The client is reading a value (a byte string stored under a key), and another client has just overwritten it. The
+            # blocks after the first belong to the old version. Return only the first block, whose header lets the reader derive
+            # the keys of the new version's blocks.
             return held.blocks[:1]
         return held.blocks
 
@@ -330,9 +332,9 @@ class CacheServices:
         async with _limit_wait():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
-            # A drive is out of service. Still save the record of the delete on the working drives. A client that deletes a value
-            # in order to replace it ignores this error and stores the new version, and the record keeps the old version from
-            # being served when the drive returns.
+            # The delete has failed because a drive is out of service. Log it on the working drives anyway, so that the failed
+            # drive's copy is not served when that drive returns. This matters when a client overwrites a key: it deletes the old
+            # value, ignores this error, and stores the new one.
             except PeerUnavailableError:
                 if storage is not None:
                     await storage.save()
@@ -344,17 +346,17 @@ class CacheServices:
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
-        # Deleting an empty list of keys waits until the disk tier is open. It also raises if a disk directory is out of service,
-        # which prevents an incomplete listing.
+        # This call deletes nothing, and only ensures that the listing will be complete. It waits until the disk tier is open, and
+        # raises if a disk directory is out of service.
         await self._delete_blocks((), call)
         catalog = Catalog(node.last_generation.store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
         heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
         return ListedValues(tuple(heads), not heads and await self._may_have_peers())
 
     async def _may_have_peers(self) -> bool:
-        """Return whether another store pool may have blocks of this pool's model.
+        """Return whether another store pool in the cluster may have blocks of this pool's model.
 
-        The directory entry of a store pool without an attached worker names no model, so such a pool is assumed to have this one.
+        A pool announces its model only while a worker is attached to it, so any pool without a worker counts as a match.
         """
         try:
             async with asyncio.timeout(_LIST_NODES_SECONDS):
@@ -375,20 +377,21 @@ class CacheServices:
                 yield progress
 
     def _avoid_erased(self, request: Acquire) -> Acquire:
-        """Keep a request from hitting erased blocks, by evicting them before it looks up its prefix.
+        """Keep a request from reusing KV that an erase, such as of a tenant's data, has invalidated but not yet removed.
 
-        If they are in use and cannot be evicted, return a copy of the request without block keys, which forces a cache miss.
-        Otherwise return the request unchanged.
+        Such blocks are evicted, and the request is returned unchanged. If they are in use and cannot be evicted, return a copy of
+        the request without block keys, which forces a cache miss.
         """
         node = self._node
         return request if not node.order.floors or node.gate.clear(request.keys, request.namespace) else replace(request, keys=())
 
     def _delay_value_after_freeze(self, request: Lease, held: tuple[BlockId, ...] = ()) -> None:
-        """Make a client retry its read of a value while the sidecar is catching up after a pause, such as by SIGSTOP.
+        """Refuse to read a client's stored byte string (a value) while the sidecar catches up after a pause, such as SIGSTOP.
 
-        The sidecar may have missed the value's deletion, so this releases the blocks ``held`` and raises OverloadedError. Reads
-        of KV are never delayed. Clients of earlier releases do not set ``whole_value``, so their values are recognized by the
-        header in the first held block.
+        The sidecar may have missed the value's deletion. So this releases ``held``, the blocks acquired for the read, and raises
+        OverloadedError to make the client retry. Reads of KV are never refused.
+
+        Older clients do not say whether they are reading a value, so the first held block is also checked for a value's header.
         """
         exchange = self._node.order.exchange
         if exchange is None or not exchange.was_frozen:
@@ -401,9 +404,10 @@ class CacheServices:
             raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
     def _refuse_dead(self, key: BlockKey) -> tuple[()]:
-        """Return a miss for a replaced, deleted or erased block.
+        """Evict a stale block, whose data a client has overwritten, deleted or erased, and return a cache miss.
 
-        Raises OverloadedError instead, so that the client retries, if a peer may have a newer version of the value.
+        If the data was overwritten, a peer may have the newer version. This then raises OverloadedError instead, so that the
+        client retries.
         """
         order = self._node.order
         version = self._node.gate.read_version(key)
@@ -456,10 +460,10 @@ class CacheServices:
             self._add_tail(store, request.owner, after, len(store.blocks_of(request.owner)))
 
     def _add_tail(self, store: Store, owner: OwnerId, boundary: BlockKey, num_blocks: int) -> None:
-        """Record the owner's cached blocks as the tail of the prefix that ends at the key ``boundary``.
+        """Record that the cached blocks of the request ``owner`` let a hybrid model resume at the end of a prefix.
 
-        A tail is the sliding-window KV or recurrent state that a hybrid model needs to resume at the end of a prefix. It is
-        uploaded to the object store once all of its ``num_blocks`` are cached.
+        These blocks, called a *tail*, hold the model's sliding-window KV or recurrent state. ``boundary`` is the prefix's last
+        block key. The tail is uploaded to the object store once all of its ``num_blocks`` are cached.
         """
         keys = store.ask(lambda pool, _: pool.keys_of(owner))
         store.ask(lambda pool, _: pool.add_tail(boundary, keys))
@@ -468,10 +472,11 @@ class CacheServices:
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
-        """While a client reads a hybrid model's sliding window or recurrent state, record which prefix those blocks belong to.
+        """Link a hybrid model's sliding-window or recurrent-state blocks to their prompt prefix while a client reads them.
 
-        ``request.after`` is the last key of that prefix, or None for an ordinary read. Blocks that are restored within this
-        context are cached under that key in the prefix tree, so that the disk tier saves the relation too.
+        ``request.after`` is the key of the prefix's last block. Blocks that the read brings back into memory become its
+        descendants in the prefix tree, so that the disk tier also saves which prefix they belong to. For ordinary KV,
+        ``request.after`` is None and this does nothing.
         """
         store = self._node.generation.store
         keys = request.keys

@@ -49,11 +49,13 @@ class Catalog:
         self._pool = pool
         self._memory = pool.stored()
         self._disk = disk or DiskIndex(0)
-        # The number of prefixes on disk that a listing skips to bound its cost, but still counts in its total.
+        # A listing of cached prefixes sorts only a limited number of those on disk, to bound its cost. This counts the rest, so
+        # that the reported total includes them.
         self._num_unranked = 0
         # The length of the prefix that ends at each key, or NaN if an ancestor is missing.
         self._depths: dict[BlockKey, float] = {}
-        # The blocks whose key, or an ancestor's key, starts with the hex digits that the listing filters by.
+        # A listing of cached prefixes can be filtered by a key's leading hex digits. These blocks match that filter, or descend
+        # from a block that does.
         self._matches: set[BlockKey] = set()
 
     def get(self, key: BlockKey) -> Entry | None:
@@ -118,11 +120,13 @@ class Catalog:
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the sliding-window and recurrent-state blocks that become useless once the KV blocks ``firsts`` are evicted.
+        """Return the keys of the sliding-window and recurrent-state blocks to evict together with the KV blocks ``firsts``.
 
-        A hybrid model stores such blocks for the end of a prefix. The result has the keys of those in memory that no surviving
-        prefix needs. Walking the prefix tree down from ``firsts`` would miss some: overlapping windows share blocks, so a long
-        prefix's window may hang under a shorter prefix.
+        A hybrid model stores such blocks for the end of each prefix. The result has those in memory that no remaining prefix
+        needs.
+
+        They are not always descendants of ``firsts`` in the prefix tree, because the overlapping sliding windows of a short and a
+        long prefix share blocks.
         """
         tails = dict(self._pool.tree.tails) if firsts else {}
         boundaries = await self._select_descendants(firsts, list(tails))
@@ -132,9 +136,14 @@ class Catalog:
         return [key for each in boundaries for key in takewhile(lambda key: key not in needed, reversed(tails.get(each, ())))]
 
     async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
-        """Return the first-block keys of one tenant's values: the lowest ``max_heads`` that sort after ``after``, in order.
+        """Return one page of a sorted listing of the byte strings (values) that a tenant has stored.
 
-        ``marker`` is the bytes within a key that identify the tenant.
+        Each value is listed by the key of its first block.
+
+        Args:
+            marker: The bytes within a key that identify the tenant.
+            after: The page starts after this key.
+            max_heads: The maximum number of keys to return.
         """
         found: list[BlockKey] = []
         async for keys in self.scan_heads(marker, after):
@@ -144,9 +153,13 @@ class Catalog:
         return found
 
     async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
-        """Yield the first-block keys of one tenant's values in batches. A key that is in memory and on disk appears twice.
+        """List the byte strings (values) that a tenant's clients have stored, by yielding batches of their first blocks' keys.
 
-        ``marker`` is the bytes within a key that identify the tenant. Keys that sort before ``after`` may be skipped.
+        A key appears twice if its block is both in memory and on disk.
+
+        Args:
+            marker: The bytes within a key that identify the tenant.
+            after: Keys that sort before this one may be skipped.
         """
         for keys in self._pool.scan_keys():
             marked = (key for key in keys if get_marker(key) == marker)
@@ -211,7 +224,11 @@ class Catalog:
         return ends
 
     async def _list_disk_ends(self, wanted: ListPrompts) -> list[BlockKey]:
-        """Return the keys on disk at which a prefix may end, newest first. With a key filter, return only possible matches."""
+        """Return the keys of the blocks on disk that may be the last block of a cached prompt, for a listing of prompts.
+
+        The newest come first. If ``wanted.key`` gives the leading hex digits of a block key, search only the prompts that contain
+        such a block, in no particular order.
+        """
         disk = self._disk
         found = list[BlockKey]()
         if wanted.key:
@@ -258,16 +275,16 @@ class Catalog:
             await asyncio.sleep(0)
 
     async def _scan_digits(self, digits: str) -> AsyncIterator[list[BlockKey]]:
-        """Yield the keys on disk that start with ``digits``, in chunks."""
+        """Yield, in chunks, the keys of the blocks on disk whose hexadecimal form starts with ``digits``."""
         if (pattern := KeyPattern.starting_with(digits)) is not None:
             async for slots in self._scan(pattern):
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return the key of the nearest ordinary KV block, starting at ``first`` and following parent links.
+        """Return the key of the last full-attention block in the prefix that ends with the block ``first``.
 
-        This skips the blocks of a hybrid model's sliding window or recurrent state, and so finds the end of the prefix that they
-        belong to. Return None if the links are broken.
+        A hybrid model stores its sliding window or recurrent state in extra blocks after a prefix. These are skipped by following
+        each block's parent. Return None if one of them is missing or they form a cycle.
         """
         key: BlockKey | None = first
         passed: set[Block] = set()
@@ -284,9 +301,10 @@ class Catalog:
         return on_disk + sum(child not in self._disk for child in prompts.list_extensions(self._pool, key))
 
     async def _measure(self, last: BlockKey, digits: str) -> float:
-        """Return the number of blocks in the prefix that ends at ``last``, or NaN if one is missing.
+        """Return the length in blocks of the prefix whose last block key is ``last``, or NaN if any block is missing.
 
-        For the listing's key filter, also record each block whose key, or an ancestor's, starts with the hex ``digits``.
+        A listing of cached prefixes can be filtered by ``digits``, the first hex digits of a block key. If a block of this prefix
+        matches, that block and all after it are added to ``_matches``.
         """
         chain, stop = self._walk(last, self._depths)
         depth = 0 if stop is None else self._depths.get(stop, math.nan)

@@ -50,9 +50,9 @@ _MAX_HANDOFFS = 4096
 _POLL_SECONDS = 0.01
 
 _Key = tuple[object, ...]
-"""Identifies one request for KV within a hand-off.
+"""Identifies one request for KV within a hand-off, which makes one for each pair of ranks and chunk of the prompt.
 
-The first three items identify the sending and the receiving rank, and the last two the segment of the prompt.
+The tuple's first three items identify the sending and the receiving rank, and its last two the chunk.
 """
 
 
@@ -64,8 +64,8 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._answers: dict[RequestId, dict[_Key, Answer | None]] = {}
-        # One entry for each tracked request for KV, oldest first: its hand-off's name and that hand-off's table of answers. It
-        # decides which hand-offs are forgotten when the history is full.
+        # The requests for KV in arrival order, so that the oldest results can be dropped to bound memory. Each entry is the key
+        # and value that the request's hand-off has in _answers.
         self._history: deque[tuple[RequestId, object]] = deque()
 
     def track(self, rank: int, request: Request, ticket: Ticket | None, reply: Reply) -> Reply:
@@ -82,8 +82,8 @@ class Outcomes:
             request.number,
             request.first_block,
         )
-        # Within one hand-off, each pair of ranks requests each segment of the prompt only once. A duplicate therefore means that
-        # a new hand-off has reused the name, so discard the results recorded for the old one.
+        # Within one hand-off, a decode rank asks a prefill rank for each range of blocks only once. A repeated request therefore
+        # belongs to a new hand-off with the same ID, so discard the old hand-off's results.
         if (answers := self._answers.get(request.name)) is None or key in answers:
             answers = self._answers[request.name] = {}
         if ticket is not None:
@@ -113,7 +113,7 @@ class Outcomes:
             if (error := answer.error) is not None:
                 raise type(error)(error.what, where=error.where, why=error.why, hint=error.hint)
             reports += answer.reports
-            # The segments of one rank are sent in turn, so their times add up. Different ranks send concurrently.
+            # A rank sends its batches of blocks one after another, so their times add up. Different ranks send concurrently.
             seconds[key[:3]] += sum(each.transfer_seconds for each in answer.reports)
         return replace(
             max(reports, key=lambda report: report.transfer_seconds),
@@ -152,10 +152,13 @@ class _Rank:
 
 
 class ConnectorService:
-    """Carries requests for KV between the local engine's ranks and other sidecars. Event loop only.
+    """Carries requests for KV between the local engine's ranks and other sidecars. Use it only on the event loop.
 
-    ``peers`` has the gRPC channels to those sidecars, which address this service as ``name`` on ``data_port``. ``role`` overrides
-    the prefill or decode role that the ranks report.
+    Args:
+        peers: The gRPC channels to the other sidecars.
+        data_port: The listener on which the other sidecars connect to this one.
+        name: The name by which they select this service on that port.
+        role: If set, it overrides the prefill or decode role that the ranks report.
     """
 
     def __init__(self, peers: Channels, data_port: DataPort, name: str, role: Role | None = None) -> None:
@@ -182,14 +185,17 @@ class ConnectorService:
         return [(method, partial(self._relay, method)) for method in methods]
 
     async def register(self, rank: OpenRank, node: BasePool, socket: Path) -> None:
-        """Record that ``rank`` is about to attach to ``node`` and listen on ``socket``."""
+        """Record that an engine rank is about to attach to the pool ``node``, and will serve RPCs on the Unix ``socket``."""
         previous = self._ranks.get(rank.local_rank)
         self._ranks[rank.local_rank] = _Rank(rank, node, rpc.connect(f"unix:{socket}"), self._outcomes)
         if previous is not None:
             await previous.close()
 
     def open_channel(self, node: BasePool, sock: socket.socket, marks: Marks, max_staged: int) -> None:
-        """Serve the hand-off messages of the rank that is attached to ``node``. Raises ProtocolError if there is none."""
+        """Start serving an engine rank's hand-off messages on ``sock``. ``node`` is the pool that the rank is attached to.
+
+        Raises ProtocolError if the rank has not called the OpenRank RPC, or already has such a connection.
+        """
         rank = next((rank for rank in self._ranks.values() if rank.node is node and not rank.takes_offers), None)
         if rank is None:
             raise ProtocolError("the worker has not called OpenRank, or already has a channel")

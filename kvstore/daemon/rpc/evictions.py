@@ -19,9 +19,9 @@ _MAX_EVENTS = 2048  # The number of the pool's store and evict events to read be
 
 
 class EvictionFeed:
-    """Serves AwaitEvictions, which streams the keys of evicted blocks to a worker, with a delay of about one second.
+    """Serves the AwaitEvictions RPC, which streams the keys of evicted blocks to a worker about one second later.
 
-    ``stored`` returns the node's memory and disk contents, or None before the first worker.
+    ``stored`` returns the block store to watch, including its disk tier, or None if no worker has attached yet.
     """
 
     def __init__(self, stored: Callable[[], Store | Tiers | None]) -> None:

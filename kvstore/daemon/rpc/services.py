@@ -43,7 +43,8 @@ __all__ = ["PoolServices", "with_low_priority"]
 
 log = logging.getLogger(__name__)
 
-# A weight transfer waits at most this many polls for KV transfers to end, because a loaded sidecar always has one open.
+# A transfer of model weights first waits for KV transfers to end. The wait is limited to this many polls, because a busy sidecar
+# always has a KV transfer in progress.
 _MAX_POLLS = 20
 _BUSY_POLL_SECONDS = 0.005
 
@@ -57,7 +58,8 @@ class PoolServices:
     def __init__(self, node: BasePool, directory: Directory, channels: Channels, random: Random) -> None:
         self._node = node
         self._announcer = Announcer(directory, node.describe, node.changed)
-        # Called with None when a worker attaches, and with the error when the pool refuses one while it has no other.
+        # Reports the outcome of an engine worker's attempt to attach to this pool: None on success, or the error if it was
+        # refused. A refusal is not reported while another worker is attached.
         self.on_attach: Callable[[KvferryError | None], None] = lambda error: None
         self._cache = CacheServices(node, directory, channels, random) if isinstance(node, CachePool) else None
         self._keeper = self._cache.keeper if self._cache else None
@@ -203,9 +205,10 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
 
 
 async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
-    """Yield the ticket that lets a peer write blocks that the engine has allocated.
+    """Serve the streaming RPC with which an engine receives KV into blocks that it has allocated.
 
-    The stream ends when the blocks are complete or can no longer be written.
+    The only message is a ticket, which gives the sender this sidecar's address and permission to write the blocks. The stream
+    ends when all KV has arrived, or when the blocks can no longer be written.
     """
     grant = node.receive(request)
     store = node.generation.store

@@ -19,7 +19,8 @@ _WEIGHT = 0.25  # The weight of the newest sample in the moving averages.
 # retried.
 _DECAY = 0.98
 _MAX_PEERS = 256
-# The maximum number of prefills being timed. The oldest is dropped, such as that of a client that has crashed.
+# The maximum number of running prefills whose start times are kept, to estimate the cost of recomputing KV. Beyond it the oldest
+# is dropped, because a crashed client never reports that its prefill has ended.
 _MAX_TIMED = 4096
 # The assumed prefill time per block until one has been measured. It is so high that reading a cached block always seems faster
 # than recomputing it.
@@ -34,7 +35,7 @@ class Cost:
         self.seconds = 0.0
 
     def took(self, blocks: int, seconds: float) -> None:
-        """Record a read that completed or timed out after ``seconds``."""
+        """Update the average read time per block, after a read of ``blocks`` blocks completed or timed out in ``seconds``."""
         self.seconds += _WEIGHT * (seconds / blocks - self.seconds)
 
     def passed_over(self) -> None:
@@ -60,14 +61,14 @@ class CostModel:
         # Each peer's read time per block, least recently read peer first.
         self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()
         self._started: dict[OwnerId, float] = {}
-        # The owner ID of the request that most recently finished computing blocks, and the time at which it did.
+        # The ID of the request that most recently finished computing KV blocks, and the time at which it did.
         self._filled: tuple[OwnerId | None, float] = None, -math.inf
-        # When a request other than the most recent one last finished computing blocks. It shows whether two prefills overlapped,
-        # which makes their timing useless.
+        # The last time that any request except the one in ``_filled`` finished computing blocks. It is used to detect overlapping
+        # prefills, whose durations would distort the estimate of compute time per block.
         self._other_filled = -math.inf
 
     def begin(self, owner: OwnerId, now: float) -> None:
-        """Record that ``owner`` has acquired its blocks and starts prefill."""
+        """Start timing the prefill of the request ``owner``, which has just acquired its KV blocks."""
         self._started[owner] = now
         if len(self._started) > _MAX_TIMED:
             del self._started[next(iter(self._started))]
@@ -92,7 +93,7 @@ class CostModel:
         self._started.pop(owner, None)
 
     def worker_left(self) -> None:
-        """Stop timing all prefills, because the worker has detached."""
+        """Discard the start times of unfinished prefills, because the engine's worker has disconnected from the sidecar."""
         self._started.clear()
 
     def read(self, peer: NodeAddress, blocks: int, seconds: float) -> None:

@@ -108,14 +108,16 @@ class DiskTier:
         self._store: Store | None = None
         self._files: StripedFiles | None = None
         self._blocks: DiskBlocks | None = None
-        # The disk's blocks while their index is still loading. Restores can already use them.
+        # The disk cache while its index is still being loaded, or None at other times. Its blocks can already be read back into
+        # memory.
         self._loading: DiskBlocks | None = None
         self._kept: dict[BlockKey, Keep] = {}
         self._kept_in: Store | None = None
         self._wakeup = asyncio.Event()
         self._queue = OperationQueue(self._wakeup)
         self._roots: DiskRoots | None = None
-        # This lock keeps the disk's files from being opened while data is being erased from a directory that is not in service.
+        # This lock keeps the tier from opening its files while erase() modifies those in an unopened directory, such as a failed
+        # drive's.
         self._opening = asyncio.Lock()
         self._opening_since: float | None = None
         self._is_flushing = False
@@ -149,16 +151,19 @@ class DiskTier:
         return None if self._blocks is None or self._is_disabled else self._blocks.use()
 
     def stored(self) -> Store | Tiers | None:
-        """Return the blocks that peers can read: those in memory, and on disk while it works. None before the first worker."""
+        """Return a view of the blocks that peers can read: those in memory and, if the disk is healthy, those on disk.
+
+        Return None if the pool has no block store, as before the first engine worker has attached.
+        """
         store = self._node.store_or_none
         return store if self._blocks is None or self._is_disabled or store is not self._store else self._blocks.stored
 
     def index(self) -> DiskIndex | None:
-        """Return the disk index, or None before the first worker and during a disk failure."""
+        """Return the index of the blocks on disk, or None if no engine worker has attached yet or the disk has failed."""
         return None if self._is_disabled or self._blocks is None else self._blocks.index
 
     async def find_format_dirs(self) -> tuple[Path, ...]:
-        """Wait until the disk files for the current model are open, and return their directories that are in service."""
+        """Wait until the current model's cache files are open, and return their directories on the working drives."""
 
         async def do_nothing(_: DiskBlocks) -> int:
             return 0
@@ -167,7 +172,10 @@ class DiskTier:
         return self._files.paths if is_open and self._files is not None else ()
 
     def run_on_drive(self, path: Path, work: Callable[[Path], T]) -> T:
-        """Return ``work(path)`` for a file in one of the directories. It blocks, and raises TimeoutError if that drive hangs."""
+        """Run the I/O function ``work(path)`` on a disk cache file, and wait for its result.
+
+        Raises TimeoutError if the file's drive hangs.
+        """
         return self._drives.find_drive(path).run(partial(work, path))
 
     def wake(self) -> None:
@@ -203,19 +211,20 @@ class DiskTier:
         return await self._remove(lambda blocks: blocks.delete(keys))
 
     def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool:
-        """Return whether any disk directory may hold the block ``root``, the first block of a prefix or of a client's value.
+        """Return whether the disk tier may still have the block ``root``, which starts a prompt prefix or a stored byte string.
 
-        This includes copies that could reappear when a failed drive is repaired, or when a crash undoes an unsynced removal.
-
-        Copies that are known to have a write timestamp below ``min_stamp`` do not count.
+        A copy also counts if it could reappear, after a failed drive is repaired or a crash undoes an unsynced removal. It does
+        not count if it is known to have been written before the timestamp ``min_stamp``.
         """
         return bool(self._get_roots().find_directories(root, min_stamp))
 
     async def erase(self, root: BlockKey) -> None:
-        """Durably remove a prefix or a client's value from disk, given the key ``root`` of its first block.
+        """Durably remove the block with the key ``root``, and all blocks that extend it, from disk.
 
-        Evict it from memory first, or the working directories keep it. A call cleans all working disk directories, but tries only
-        one of those that are out of service, so repeat it until :meth:`may_have` returns False.
+        Evict the blocks from memory first, because the open disk directories keep any block that is still there.
+
+        Each call cleans all open directories, but at most one that is not open, such as a failed drive's. Repeat it until
+        :meth:`may_have` returns False.
 
         Raises PeerUnavailableError if a directory that may have the block cannot be written.
         """
@@ -241,7 +250,7 @@ class DiskTier:
             ) from error
 
     def can_restore_soon(self, key: BlockKey) -> bool:
-        """Return whether a working disk has a block, or may turn out to have it once it is open."""
+        """Return whether the block ``key`` is on a responsive disk, or might be because the disk's index is still loading."""
         if (index := self.index()) is not None and self._store is self._node.store_or_none:
             return key in index and not self._is_stalled
         if (loading := self._loading) and loading.store is self._node.store_or_none and loading.state is IndexState.LINKING:
@@ -258,11 +267,13 @@ class DiskTier:
             await self._is_idle.wait()
 
     async def evict(self, digits: str) -> int:
-        """Evict a prefix from memory and disk, and return the number of blocks.
+        """Evict a cached prefix from memory and disk, and return the number of evicted blocks.
+
+        ``digits`` selects the prefix by the leading hex digits of its last block's key.
 
         Raises:
-            InvalidRequestError: The hex ``digits`` match more than one key.
-            ConfigError: The prefix has a hard pin.
+            InvalidRequestError: ``digits`` matches more than one key.
+            ConfigError: The prefix has a hard pin, which forbids eviction.
             PeerUnavailableError: The disk stalled or failed, so it may serve the prefix again when it recovers.
         """
         if self._is_disabled or self._is_stalled:
@@ -274,7 +285,10 @@ class DiskTier:
         raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
-        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
+        """Restore the prefix ``keys`` from disk, except for its first ``stored`` blocks, which are already in memory.
+
+        Return how many of its leading blocks are in memory afterwards.
+        """
         self._numbers += 1
         store = self._node.generation.store
         owner = OwnerId(f"disk-{self._numbers}/restoring")
@@ -286,11 +300,14 @@ class DiskTier:
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace = NO_NAMESPACE
     ) -> int:
-        """Restore the blocks that follow ``keys[:stored]`` from disk, and return the new length of the cached prefix.
+        """Extend a prefix in memory with blocks from disk, and return its new length in blocks.
 
-        The callback ``came`` gets the progress, and the blocks stay held by ``owner``.
-
-        The caller must not release ``owner`` until this call has ended.
+        Args:
+            owner: The ID under which the restored blocks stay protected from eviction. The caller must not release its blocks
+                until this call has ended.
+            keys: The prompt's block keys.
+            stored: The number of leading blocks that are already in memory.
+            came: A progress callback, called at the start and after each batch of blocks.
         """
         is_open = self._store is self._node.store_or_none
         is_absent = is_open and self._blocks and keys[stored] not in self._blocks.index
@@ -315,9 +332,9 @@ class DiskTier:
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # The restore stopped early while the disk index was still loading, so retry once the missing block's index entry
-                # has been read. If it stops at the same block twice, wait for the whole index instead: that block is either
-                # corrupt, or cannot be served until it is certain that the index has no newer version.
+                # The read from disk stopped at a block whose index entry may not be loaded yet, so wait for that entry and retry.
+                # If the read stops at the same block again, wait for the whole index. That block is either corrupt, or cannot be
+                # served while the rest of the index might hold a newer version of it.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
@@ -384,7 +401,10 @@ class DiskTier:
         return self._has_timed_out or self._drives.is_only_drive_hung
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
-        """Remove erased data from the disk files of all models and layouts. Raises OSError if a directory is out of service."""
+        """Carry out the erase requests ``cutoffs`` on disk, in the cache files of every model and KV layout.
+
+        Raises OSError if the drive of any cache directory has failed.
+        """
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
@@ -428,7 +448,10 @@ class DiskTier:
             blocks.abort(owner)
 
     async def _remove(self, run: Callable[[DiskBlocks], Awaitable[int]]) -> int | None:
-        """Run an eviction while no other disk operation runs. Return its result, or None if a directory was out of service."""
+        """Call ``run`` to evict blocks from disk, while no other disk operation runs.
+
+        Return the number of evicted blocks, or None if a disk directory was out of service and so may still hold some.
+        """
         is_complete = False
 
         async def remove(blocks: DiskBlocks) -> int:
@@ -462,9 +485,10 @@ class DiskTier:
             abandon(blocks, running)
 
     async def _serve(self, blocks: DiskBlocks) -> None:
-        """Run disk operations and writes until the pool's model or layout changes, or a failed directory recovers.
+        """Run the disk tier's reads, writes and evictions until its files have to be reopened.
 
-        A disk error in any of them is raised, and cancels the others.
+        That happens when the pool's model or layout changes, or when a failed disk directory recovers. If an operation hits a
+        disk error, the others are cancelled and the error is raised.
         """
         running: RunningOperations = {}
         background: RunningOperations = {}
@@ -509,7 +533,7 @@ class DiskTier:
     async def _open_current(self) -> DiskBlocks:
         """Wait until the pool is set up to cache blocks, then open its disk files and load their index.
 
-        Files that were open before are reopened, because a failure may have lost writes.
+        Files that are already open are opened and indexed again, because a disk failure may have lost writes.
         """
         self._blocks = None
         self._store = None

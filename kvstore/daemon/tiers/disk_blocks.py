@@ -1,10 +1,12 @@
-"""Writes a pool's blocks of one model and layout to disk in the background, and restores them.
+"""Writes a pool's KV blocks of one model and layout to disk in the background, and reads them back.
 
-The event loop chooses what to write and evict, and threads copy, checksum and do the I/O. A block gets its space on disk (slot)
-before it is copied, and its index record only if it stayed in the pool until its contents were on disk. The index file is updated
-in the order in which the loop decided.
+The event loop decides what to write and evict, and the disk's index file is updated in that order. Threads copy, checksum and do
+the I/O.
 
-A block that is stored again while the disk has it is not rewritten. Its copy is verified instead, and replaced if it is corrupt.
+A write first reserves disk space, then copies the block, and finally adds it to the index. A block that leaves the pool during
+the write is not indexed, because its memory may have been reused.
+
+If a block enters the pool while it is already on disk, the disk copy is verified, and rewritten only if it is corrupt.
 """
 
 from __future__ import annotations
@@ -67,19 +69,18 @@ class IndexState(IntEnum):
 
 
 class DiskBlocks:
-    """Moves blocks between the pool's memory, ``arena``, and the disk ``files``.
+    """Copies KV blocks between a pool's shared memory, ``arena``, and its disk ``files``.
 
-    Event loop only; each coroutine raises OSError if the disk fails.
-
-    Writes and restores may run concurrently. ``stored`` is the combined view of memory and disk.
+    Use it only on the event loop. Writes and reads may run concurrently, and raise OSError if the disk fails. The attribute
+    ``stored`` shows the blocks in memory and on disk together.
 
     Args:
-        threads: Executor for copies and file I/O.
-        has_arena: Returns whether ``store`` still owns the arena, which ends when the pool changes its model or layout.
-        write: Write-through or write-back policy.
-        num_threads: Number of threads that ``threads`` has.
-        floors: Timestamps new index records, and tells which records were erased. Its truth value is False while nothing has been
-            erased.
+        threads: The executor for copies and file I/O.
+        has_arena: Returns whether ``arena`` may still be used, which ends when the pool changes its model or KV layout.
+        write: The write-through or write-back policy.
+        num_threads: The executor's number of threads.
+        floors: Timestamps the blocks that are written, and tells from a timestamp whether an erase request has since invalidated
+            the block. It is falsy while nothing has been erased.
     """
 
     def __init__(
@@ -116,10 +117,12 @@ class DiskBlocks:
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes), store.stored_layout)
         self._restores: dict[OwnerId, Restore] = {}
         self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
-        # Blocks that were stored again while the disk had them. Their disk copies are verified instead of rewritten.
+        # The keys of blocks that were cached in memory again while the disk still had a copy. Each copy is due to be checked for
+        # corruption instead of being rewritten.
         self._unverified: dict[BlockKey, None] = {}
-        # The first blocks of prefixes and values whose removal has not been synced to disk. A crash could bring them back, and
-        # with them a deleted value.
+        # Disk records that have been removed, but could reappear after a crash because the removal has not been synced yet. Data
+        # that a client has deleted could reappear with them. Only the first block of each KV prefix or put_value() entry is
+        # tracked.
         self._unsynced: dict[BlockKey, list[Record]] = {}
         index.on_remove = self._note_removal
         self._placing = asyncio.Lock()
@@ -133,16 +136,20 @@ class DiskBlocks:
         return DiskUse(self._written, self._restored, self._num_corrupt, num_blocks, self._files.slots)
 
     def count_writes(self) -> int:
-        """Return the number of batches that are waiting to be written to disk, or 0 while a restore is running."""
+        """Return how many batches of blocks are ready to be written to disk.
+
+        The result is 0 while blocks are being restored from disk, so that writes wait for those reads.
+        """
         is_behind = self._apply_step()
         if self.state is not IndexState.OPEN or self._restores or not self._has_arena():
             return 0
         return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates) or is_behind
 
     def list_slots(self, key: BlockKey, min_stamp: int = 0) -> list[int]:
-        """Return the disk slots from which the first block of a prefix or value could be restored, now or after a crash.
+        """Return the disk slots from which the block ``key`` could be restored, either now or after a crash.
 
-        Records whose write timestamp is below ``min_stamp`` are left out.
+        ``key`` must be the first block of a KV prefix or of a byte string that a client has stored. Copies that were written
+        before the timestamp ``min_stamp`` are left out.
         """
         records = (self.index.get(key), *self._unsynced.get(key, ()))
         return [record.slot for record in records if record and record.turn >= min_stamp]
@@ -154,7 +161,8 @@ class DiskBlocks:
     async def write(self) -> int:
         """Write the next batches of newly cached blocks to disk, and return the number of blocks written.
 
-        If none is waiting, verify the disk copies of some blocks that were cached again while the disk already had them.
+        A newly cached block may already have a copy on disk. When there is nothing to write, some of those copies are verified
+        instead.
         """
         await self._catch_up()
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
@@ -197,10 +205,11 @@ class DiskBlocks:
         came: ProgressCallback = ignore_progress,
         namespace: Namespace = NO_NAMESPACE,
     ) -> int:
-        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
+        """Extend the cached prefix of ``keys`` with blocks from disk, and return its new length in blocks.
 
-        ``owner`` holds the blocks. To release them before this call ends, call :meth:`abort` first. The callback ``came`` gets
-        the progress as they arrive.
+        ``stored`` is its current length. The callback ``came`` receives the progress.
+
+        The memory blocks are allocated under the ID ``owner``. To release them before this call ends, call :meth:`abort` first.
         """
         self._apply_journal()
         may_be_outdated = self.state is IndexState.READING
@@ -220,17 +229,19 @@ class DiskBlocks:
             held = self.store.acquire(owner, keys[: stored + len(records)], stored + len(records), namespace)
         except OutOfBlocksError:
             return stored
-        # Start after the blocks that are cached now, because other requests may have extended the prefix.
+        # Skip the blocks that are already in memory. Other requests may have cached more of this prefix since the caller counted
+        # them.
         first = held.cached_blocks
-        # Some of the first ``stored`` blocks have been evicted since the caller counted them, which can happen if it holds no
-        # lease on them. Blocks after that gap would be unusable, so restore nothing.
+        # The caller found the first ``stored`` blocks of the prefix in memory, but without a lease some have been evicted since.
+        # Blocks after that gap would be unusable, so restore nothing.
         if first < stored:
             return first
 
         def accepts(block: BlockId) -> bool:
-            """Refuse to restore a value while the part of the disk index that is not loaded yet may have a newer version.
+            """Return whether a block that was read from disk may be used.
 
-            KV blocks are always accepted, because their keys name their content.
+            A KV block always may, because the content under its key never changes. A client's key-value entry can be overwritten,
+            so it is refused while the disk index is still loading and may yet reveal a newer version.
             """
             if first or (version := read_version(self._arena, self.store.layout, block)) is None:
                 return True
@@ -273,7 +284,7 @@ class DiskBlocks:
         return len(records)
 
     def abort(self, owner: OwnerId | None = None) -> None:
-        """Stop the restore of ``owner``, or all restores if it is None, from writing to the pool's memory."""
+        """Stop disk reads from writing to the pool's memory, for the request ``owner`` or, if it is None, for all requests."""
         for each, restore in self._restores.items():
             if owner in (None, each):
                 restore.abort()
@@ -320,7 +331,10 @@ class DiskBlocks:
         return num_removed
 
     async def drop_erased(self, records: Sequence[Record]) -> None:
-        """Remove the disk records of erased blocks. A block that has been stored again since the erase is rewritten."""
+        """Remove the blocks that an erase request covers from the disk. ``records`` are their entries in the disk's index.
+
+        If a block has been cached in memory again since the erase, that new copy is queued for writing to disk.
+        """
         self._forget_erased(records)
         await self._update(lambda: None)
 
@@ -361,17 +375,17 @@ class DiskBlocks:
     def _note_removal(self, record: Record) -> None:
         if self._floors and self.state is IndexState.OPEN:
             self._floors.note_removal(record)
-        # Remember that the first block of a prefix or client's value was removed, until the index file is synced. A crash could
-        # undo an unsynced removal and bring a deleted value back, so the block must still count as possibly on disk. Removals
-        # during the loading of the index need no tracking, because loading ends with a sync.
+        # Until the index file is synced, a crash could undo this removal and bring deleted data back. So if the block is the
+        # first of a prefix or of a client's key-value entry, remember that it may still be on disk. That is unnecessary while the
+        # index is loading, because loading ends with a sync.
         if record.parent is None and self.state is IndexState.OPEN:
             self._unsynced.setdefault(record.key, []).append(record)
 
     async def _sync(self) -> None:
-        """Sync the disk index file, so that a crash cannot bring back a prefix or value whose first block has been removed.
+        """Sync the disk index file, so that removed blocks cannot reappear after a crash.
 
-        A removed block's record may still be in the file if its slot went to a new block that is not written yet. Such records
-        are cleared before the sync.
+        If a removed block's disk slot went to a new block that is not written yet, the file may still list the removed block.
+        Such entries are cleared before the sync.
         """
         removed = {key: list(records) for key, records in self._unsynced.items()}
         records = [record for each in removed.values() for record in each]
@@ -415,8 +429,8 @@ class DiskBlocks:
         """
         files = self._files
         size = self._buffers.slots
-        # Give a thread few batches at the start of a burst of writes, so that an idle disk gets work at once, and few at its end,
-        # so that all threads finish together.
+        # Choose how many blocks a writer thread takes at once. It takes few when a burst of writes starts, so that the idle disk
+        # gets work quickly. It also takes few when the burst ends, so that all threads finish together.
         num_shared = min(2 * len(self._unwritten) + size * self._num_threads, self._backlog.num_due)
         num_blocks = size * max(1, min(self._buffers.group_batches, num_shared // (size * self._num_threads)))
         while self.count_writes() and self.index.num_free < min(self._backlog.num_due, num_blocks):
@@ -456,9 +470,9 @@ class DiskBlocks:
         return self.index.place(block, 0, tenant, 0 if floors is None else floors.stamp())
 
     def _copy_out(self, placed: Sequence[tuple[BlockId, Record]]) -> list[int]:
-        """Write the contents of blocks to their slots on this thread, and return the checksums of those that it wrote.
+        """Write blocks from memory to their disk slots with blocking I/O, and return the checksums of those written.
 
-        It stops after a batch if the disk is slow or a restore needs the thread.
+        It may write only the first blocks: it stops early if the disk is slow, or if a read from disk needs the thread.
         """
         checksums = list[int]()
         deadline = time.monotonic() + GROUP_SECONDS
@@ -471,7 +485,10 @@ class DiskBlocks:
         return checksums
 
     async def _commit(self, records: Sequence[Record], checksums: Sequence[int]) -> int:
-        """Write the index records of the copied blocks that are still in the pool, and return their number. Unlock all slots."""
+        """Finish writing blocks to disk: save their index records, and unlock their disk slots.
+
+        Blocks that left the memory pool during the write get no record. Return the number of records saved.
+        """
         await self._catch_up()
         self._apply_journal()
         written = [

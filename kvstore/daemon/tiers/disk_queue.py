@@ -38,7 +38,10 @@ RunningOperations = dict[asyncio.Task[None], Operation]
 
 
 class OperationQueue:
-    """The disk operations that have not started yet. ``wakeup`` is set when one is added or a task ends. Event loop only."""
+    """The disk operations that have not started yet. Use it only on the event loop.
+
+    ``wakeup`` wakes the disk tier's main loop. It is set when an operation is queued or a task from :meth:`start_task` ends.
+    """
 
     def __init__(self, wakeup: asyncio.Event) -> None:
         self._wakeup = wakeup
@@ -111,7 +114,7 @@ def reap(tasks: dict[asyncio.Task[None], T]) -> None:
 
 
 def abandon(blocks: DiskBlocks, tasks: Mapping[asyncio.Task[None], Operation | None]) -> None:
-    """Stop all restores and cancel ``tasks``. The callers of their operations get the result None."""
+    """Stop loading blocks from disk, and cancel the disk operations in ``tasks``. Callers that await one get None."""
     blocks.abort()
     for task, operation in tasks.items():
         task.cancel()

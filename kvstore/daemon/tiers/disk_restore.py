@@ -124,14 +124,14 @@ class Restore:
 
 
 async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
-    """Return the results of the leading disk reads that have finished, or raise the first read's error.
+    """Wait for the first of the disk ``reads``, and return the results up to the first unfinished or failed one.
 
-    It waits briefly for the last of ``reads``, so that one wake-up of the event loop handles them all. After that, it waits only
-    for the first, without a timeout.
+    The later reads also get a short time to finish, so that one wake-up of the event loop can handle them all. If the very first
+    read fails, its error is raised.
     """
     last = asyncio.wrap_future(reads[-1])
-    # Retrieve any error from this wrapper future, or asyncio would log it as never retrieved. The error is not lost: the original
-    # future keeps it, and it is raised once that read is the first of ``reads``.
+    # Keep asyncio from logging "exception was never retrieved" for this wrapper future. The original future keeps the error,
+    # which is raised when that read's result is collected.
     last.add_done_callback(lambda _: last.cancelled() or last.exception())
     await asyncio.wait([last], timeout=GROUP_SECONDS)
     first = reads[0].result() if reads[0].done() else await asyncio.wrap_future(reads[0])

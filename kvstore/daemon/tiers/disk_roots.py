@@ -1,8 +1,8 @@
-"""Knows which directories may have a *root*, a block without a parent, even while they are out of service.
+"""Tracks which disk directories may hold a client's stored value, including directories that are offline.
 
-The first block of a value that a client has stored is a root. If a disk directory kept that block while the value was replaced,
-it would serve the old value when it returns, perhaps to a later sidecar. So before a pool replaces a value, it asks this module
-which directories may have the old root, and removes it from them.
+A value is identified by its first block, called its *root*. If a client replaced the value while a directory was offline, that
+directory could later serve the old value, even after a sidecar restart. So before a value is replaced, its old root is removed
+from every directory that may have it.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ __all__ = ["DiskRoots"]
 
 
 class DiskRoots:
-    """Tracks which disk directories may hold a given prefix or client's value, identified by the key of its first block.
+    """Tracks which disk directories may hold a KV prefix or a client's byte string, by the key of its first block.
 
-    It covers the model and layout of ``store``. A directory whose index has never been read is assumed to hold every key. Event
-    loop only.
+    It covers only the model and KV layout of ``store``. A directory whose index has never been read is assumed to hold every key.
+    Use it only on the event loop.
     """
 
     def __init__(self, store: Store, drives: Mapping[Path, Drive]) -> None:
@@ -36,16 +36,17 @@ class DiskRoots:
         self._may_have: dict[Path, Callable[[BlockKey, int], bool]] = dict.fromkeys(drives, lambda _, __: True)
 
     def find_directories(self, key: BlockKey, min_stamp: int = 0) -> list[Path]:
-        """Return the disk directories that may hold the block ``key``, including those where a crash could undo its removal.
+        """Return the disk directories that may hold a copy of the block ``key``.
 
-        A directory is left out if its copy is known to have been written before the timestamp ``min_stamp``.
+        A deleted copy counts until the deletion is synced, because a crash could bring it back. A copy that is known to predate
+        the timestamp ``min_stamp`` does not count.
         """
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """From now on, use the disk index in ``blocks`` to answer which directories of ``files`` may hold a prefix or value.
+        """Start using the live disk index in ``blocks`` to look up which directories may hold a root of the prefix tree.
 
-        Call this when the files have been opened. The index stays in use for a directory that fails later.
+        Call this once the disk tier has opened ``files``. The index is still consulted for a directory that fails later.
         """
 
         def may_have(directory: Path, key: BlockKey, min_stamp: int) -> bool:
@@ -54,9 +55,10 @@ class DiskRoots:
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
 
     def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[Container[BlockKey]]:
-        """Start a thread that removes the block ``key`` from a disk directory whose files the tier does not have open.
+        """Start a thread that deletes the block ``key`` from a disk directory that is out of service.
 
-        The thread first calls ``wait_for_io``, which blocks until earlier disk I/O has finished.
+        Otherwise the directory would serve the outdated block once it is back. The thread first calls ``wait_for_io``, which
+        blocks until earlier disk I/O has finished.
         """
 
         def erase() -> Container[BlockKey]:

@@ -40,8 +40,8 @@ log = logging.getLogger(__name__)
 _FILE = "pins"
 _POLL_SECONDS = 1.0
 _SETTLE_SECONDS = 2.0
-# The most blocks that requests can have protected from disk eviction (retained) while the disk's size is unknown, because it has
-# failed or is still opening.
+# Requests can ask to have their blocks protected from disk eviction. This limits the total number of such blocks while the disk's
+# capacity is unknown, because the disk has failed or is still being opened.
 _MAX_WAITING_BLOCKS = 1 << 20
 
 
@@ -58,9 +58,10 @@ class Keeper:
         # different store means that another pin file must be loaded.
         self._store: Store | None = None
         self._pins: dict[BlockKey, SavedPin] = {}
-        self._written: dict[BlockKey, SavedPin] | None = None  # The pins that the pin file contains, or None if that is unknown.
-        # The disk index at the last update. A different index means that the tier was reopened, possibly with other directories,
-        # so the file of pinned prefixes is written again.
+        # The pinned prefixes that are saved on disk to survive a restart, or None if the file's contents are unknown.
+        self._written: dict[BlockKey, SavedPin] | None = None
+        # The disk tier's index object when the pins were last updated. A different object means that the tier was reopened,
+        # possibly with other directories, so the file of pinned prefixes must be written again.
         self._index: DiskIndex | None = None
         self._unrestored: list[BlockKey] = []
         self._retained = RetainedPrefixes()
@@ -72,7 +73,10 @@ class Keeper:
         self._has_failed = False
 
     async def run(self) -> None:
-        """Keep the pin file current and restore the saved pins, until cancelled."""
+        """Keep saving to a file which prefixes are pinned against eviction, and restore the pins from before a restart.
+
+        This runs until it is cancelled.
+        """
         async with asyncio.TaskGroup() as group:
             restoring = None
             while True:
@@ -210,7 +214,8 @@ class Keeper:
             keys = _find_chain(index, key)
             saved = self._pins.get(key)
             if keys and saved:
-                # The restore fails if the worker has detached. The prefix then stays pending, and is tried again later.
+                # Loading this pinned prefix from disk into memory fails if the engine has detached from the pool. Ignore the
+                # error, because the load is then retried later.
                 with contextlib.suppress(KvferryError):
                     await self._restore(store, index, keys, saved)
                 if store.count_prefix(keys) < len(keys) and (saved.pin is Pin.HARD or not self._node.serves(store)):

@@ -46,7 +46,10 @@ class Downloader:
     async def read(
         self, pool: ObjectPool, keys: Sequence[BlockKey], names: Sequence[str], first: int, deadline: float, tenant: int
     ) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Yield (buffer, number of blocks) for ``keys[first:]``, until an object in ``names`` is missing, corrupt or late."""
+        """Download the blocks ``keys[first:]`` from the objects ``names``, and yield them as (buffer, number of blocks).
+
+        Stop at the first object that is missing, is corrupt, or has not arrived by ``deadline``.
+        """
         size = pool.store.layout.block_bytes
         runs = deque(names)
         reading: deque[asyncio.Task[_Download | None]] = deque()
@@ -82,7 +85,11 @@ class Downloader:
             await asyncio.gather(*reading, return_exceptions=True)
 
     async def _get(self, pool: ObjectPool, name: str, deadline: float, tenant: int) -> _Download | None:
-        """Download and verify one object of blocks for ``tenant``. Return None if it is missing, corrupt, erased or too slow."""
+        """Download and verify one object of KV blocks for ``tenant``.
+
+        Return None if the download fails or misses ``deadline``, or if the object is missing, corrupt, or older than a request to
+        erase its tenant's or model's data.
+        """
         block_bytes = pool.store.layout.block_bytes
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
@@ -103,9 +110,10 @@ class Downloader:
 
 
 def _fits_name(pool: ObjectPool, keys: Sequence[BlockKey], name: str) -> bool:
-    """Return whether the block keys found in a downloaded object match the object's name.
+    """Verify a downloaded object: return whether its name is the one derived from the block keys that it contains.
 
-    Objects of a sliding window or recurrent state always pass, because they are named after the prefix that they follow.
+    An object that holds a sliding window or recurrent state always passes, because its name is derived from the prompt's prefix
+    and not from its own keys.
     """
     return pool.backlog.is_tail(keys[-1]) or name == name_run(pool, keys)
 

@@ -51,7 +51,7 @@ class PoolOwner(Protocol):
 
 
 class ObjectPool:
-    """The object tier's state for one model and layout of the pool."""
+    """The state for uploading a pool's blocks to object storage and restoring them. It covers one model and KV layout."""
 
     def __init__(self, store: Store, arena: Bytes, bucket: Bucket, floors: BucketFloors | None, now: float) -> None:
         layout = store.layout
@@ -63,8 +63,8 @@ class ObjectPool:
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
-        # This buffer is only a template. A copy of it is pointed at each downloaded object, to reuse its precomputed offsets for
-        # scattering blocks into the pool.
+        # Holds the precomputed offsets for copying blocks from a downloaded object into the pool. All downloads reuse these
+        # offsets, each with its own memory.
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
@@ -74,7 +74,10 @@ class ObjectPool:
         self.num_reads = 0
 
     def find_floor(self, tenant: int) -> int:
-        """Return the timestamp of the latest erase of this tenant or model, or 0. Objects with an older one are erased."""
+        """Return the timestamp of the latest request to erase this tenant's or this model's data, or 0 if there was none.
+
+        Objects in the bucket that have an older timestamp count as deleted.
+        """
         return 0 if self._floors is None else self._floors.order.floors.find_stamp(self.store.weights, tenant)
 
 
@@ -94,10 +97,10 @@ class CopyThreads:
 
 
 def name_full_runs(pool: ObjectPool, keys: Sequence[BlockKey], first: int) -> list[str]:
-    """Return the bucket's object names for the blocks ``keys[first:]``, assuming that each object holds RUN_BLOCKS blocks.
+    """Return the names under which the object store would hold the blocks ``keys[first:]``, if all objects are full.
 
-    Leftover blocks at the end get no name. Objects start at multiples of RUN_BLOCKS, so the result is empty for any other
-    ``first``. SGLang's pools are exempt from that, because their objects can start at any block.
+    A full object holds RUN_BLOCKS consecutive blocks, so a shorter remainder is left out. The result is empty if no object can
+    start at index ``first``. With SGLang an object can start at any block, and otherwise only at a multiple of RUN_BLOCKS.
     """
     if first % RUN_BLOCKS and not pool.search.has_batches:
         return []

@@ -1,4 +1,4 @@
-"""Uploads a pool's cached blocks to the object store, skipping those that it already has and those that are erased."""
+"""Uploads a pool's cached blocks to the object store, unless they are already there or a request has erased them."""
 
 from __future__ import annotations
 
@@ -113,10 +113,10 @@ class Uploader:
         return True
 
     async def _write_all(self, pool: ObjectPool, objects: dict[str, Run]) -> bool:
-        """Upload all of ``objects``, even those that the bucket already has, and return whether all uploads succeeded.
+        """Upload ``objects``, overwriting any that the bucket already has, and return whether all uploads succeeded.
 
-        There are several objects only for a hybrid model's sliding window or recurrent state. Another sidecar may have split the
-        same data at other block boundaries, so keeping some of its objects could leave gaps.
+        A hybrid model's sliding window or recurrent state can span several objects. Another sidecar may have uploaded the same
+        blocks but divided them among objects differently, so mixing its objects with ours could leave blocks missing.
         """
         for name, run in objects.items():
             if not await self._write(pool, run, name):
@@ -138,9 +138,10 @@ class Uploader:
         return origin is not None and origin.stamp >= floor
 
     async def _write(self, pool: ObjectPool, run: Run, name: str) -> bool:
-        """Copy the blocks of ``run`` out of the pool's memory, and upload them as one object.
+        """Copy the consecutive KV blocks ``run`` out of the pool, and upload them as one object called ``name``.
 
-        Return False if one was evicted before the copy was complete, or may have been erased.
+        Return False, without uploading, if a block was evicted before the copy finished, or if a request to erase data may cover
+        it.
         """
         floors = self._floors
         if floors is not None and not floors.is_current:
@@ -173,16 +174,15 @@ class Uploader:
         tenant = hash_tenant(max(block.namespace for block in blocks))
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
-        # Timestamp the object with the time at which its oldest block was cached, so that any later erase covers it. Never go
-        # below the latest known erase of its tenant or model: these blocks are known to be valid, and a rounding error must not
-        # make them look erased.
+        # Erasing a tenant or model deletes its objects with earlier timestamps, so use the time at which the oldest block was
+        # cached. These blocks have survived all known erases, so do not let a rounding error date them before the latest one.
         return Origin(tenant, max(stamp - int(age * SECOND), pool.find_floor(tenant)))
 
 
 def _name_objects(pool: ObjectPool, run: Run) -> dict[str, Run]:
-    """Return the name and blocks of each object to upload for a queued sequence of blocks.
+    """Divide the consecutive blocks in ``run`` into objects to upload, and return each object's blocks by its name.
 
-    Only a hybrid model's sliding window or recurrent state can take more than one object.
+    Ordinary KV blocks go into one object. A hybrid model's sliding-window KV or recurrent state may need several.
     """
     if pool.backlog.is_tail(run[-1].key) and (boundary := run[0].parent):
         return {name_tail_run(pool.folder, boundary, index): part for index, part in enumerate(split_tail(run))}

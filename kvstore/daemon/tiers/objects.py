@@ -58,8 +58,8 @@ class ObjectTier:
     """Uploads one pool's cached blocks to the object store, and restores them on a cache miss. Event loop only.
 
     Args:
-        floors: The erases to apply, if the pool belongs to a sidecar.
-        is_dead: Returns whether a block in memory has been erased.
+        floors: Applies the sidecar's erases, such as that of a tenant's data, to the bucket. None outside a sidecar.
+        is_dead: Returns whether a block has been erased although it is still in memory.
     """
 
     def __init__(
@@ -80,8 +80,8 @@ class ObjectTier:
         self._uploader = Uploader(node, arena, bucket, clock, self._threads, floors, is_dead)
         self._downloader = Downloader(bucket, clock, self._threads)
         self._pool: ObjectPool | None = None
-        # The block keys at which restores from the bucket ran out of time. The bucket may well have those blocks, so a client
-        # that is willing to wait gets another restore from there instead of a miss.
+        # For each prefix whose download from the bucket timed out, the key of the block at which it stopped. The bucket may still
+        # have that block, so a client that is willing to wait gets another attempt instead of a miss.
         self._interrupted: dict[BlockKey, None] = {}
         self._timed_out_at = -math.inf
         self._numbers = count(1)
@@ -116,7 +116,7 @@ class ObjectTier:
             raise
 
     def can_restore_soon(self, key: BlockKey) -> bool:
-        """Return whether an earlier restore from the bucket timed out just before the block ``key``, so a retry may get it."""
+        """Return whether ``key`` was the next block to download when a restore timed out, so that a retry may get it."""
         return key in self._interrupted
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
@@ -261,7 +261,7 @@ class ObjectTier:
         return max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
 
     async def _learn_erases(self) -> bool:
-        """Read the bucket's list of erases unless the local copy is recent, and return whether that copy is now current."""
+        """Reread the operators' erase requests from the bucket if the cached list is old. Return whether it is current."""
         return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
 
     async def _plan_restore(self, pool: ObjectPool, keys: Sequence[BlockKey], stored: int) -> list[str]:
@@ -281,9 +281,10 @@ class ObjectTier:
         return names if names and await self._learn_erases() else []
 
     async def _search(self, pool: ObjectPool, keys: Sequence[BlockKey], stored: int) -> list[str]:
-        """Search the bucket, and return the names of the objects that are likely to have the blocks after ``keys[:stored]``.
+        """Return the names of the bucket's objects that probably hold a prompt's blocks after the first ``stored`` of ``keys``.
 
-        This is for pools whose objects may hold fewer than RUN_BLOCKS blocks, so that the keys alone do not tell where each ends.
+        An object is named after its last block. If all objects held the same number of blocks, the names would follow from
+        ``keys``. Some pools also upload shorter objects, so the bucket must be searched.
         """
         if not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return []
@@ -291,9 +292,9 @@ class ObjectTier:
             if pool.backlog.is_tail(keys[0]):
                 boundary = pool.store.ask(lambda blocks, _: blocks.tree.anchors.get(keys[0]))
                 names = await pool.search.find_tail(boundary, len(keys)) if boundary else []
-                # If the hybrid model's sliding window or recurrent state was not found, it may be stored in the format of earlier
-                # releases: like ordinary KV, in objects of exactly RUN_BLOCKS blocks. So fall through to the search for ordinary
-                # KV if its length is a multiple of RUN_BLOCKS.
+                # A hybrid model's sliding window or recurrent state that was not found may have been stored by an earlier kvferry
+                # release. Those releases stored it like ordinary KV, in objects of a fixed size (RUN_BLOCKS blocks). So if it
+                # fills a whole number of such objects, go on to search for it as ordinary KV.
                 if names or len(keys) % RUN_BLOCKS:
                     return names
             if found := await pool.search.find_run(keys, stored):
@@ -303,10 +304,10 @@ class ObjectTier:
     async def _restore(
         self, pool: ObjectPool, keys: Sequence[BlockKey], stored: int, namespace: Namespace, names: list[str]
     ) -> int:
-        """Restore blocks from the bucket's objects ``names``, and return the new length of the cached prefix.
+        """Download the objects ``names`` into the pool, and return how many leading blocks of ``keys`` are now cached.
 
-        If objects can have fewer than RUN_BLOCKS blocks, their names cannot all be derived in advance. The bucket is then
-        searched after each read for objects that continue the prefix.
+        If the number of blocks per object varies, not all object names can be computed in advance. The bucket is then searched
+        after each download for objects that continue the prefix.
         """
         store = pool.store
         started = self._clock.now()

@@ -33,10 +33,14 @@ def open_tiers(
     hung: Sequence[Path] = (),
     floors: BucketFloors | None = None,
 ) -> tuple[DiskTier | None, ObjectTier | None]:
-    """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used.
+    """Open the disk and object storage tiers that ``config`` enables, and register their clean-up with ``stack``.
 
-    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share. The directories in ``hung`` do not respond, so
-    they start out of service.
+    Args:
+        disk_dirs: The directories to use instead of ``config.disk_dir``, for a pool that several ranks share.
+        hung: The directories whose disks do not respond. The disk tier starts without using them.
+
+    Raises:
+        ConfigError: A tier cannot be used.
     """
     disk = objects = None
     if config.disk_dir is not None:
@@ -55,9 +59,9 @@ def open_tiers(
 
 
 def open_bucket_floors(url: str, order: Order, name: str) -> BucketFloors:
-    """Open the bucket at ``url``, and return the object that applies erases to it for all of a sidecar's pools.
+    """Open the object store bucket at ``url``, and return the helper that deletes an erased tenant's or model's KV from it.
 
-    Raises ConfigError if the bucket cannot be used.
+    All pools of a sidecar share that helper. Raises ConfigError if the bucket cannot be used.
     """
     bucket = _open_bucket(url, SystemClock())
     # This module needs the optional obstore package, so import it only when needed.

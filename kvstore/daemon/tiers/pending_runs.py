@@ -1,4 +1,8 @@
-"""The queue of a pool's runs (the consecutive blocks of one object) that await upload. It keeps only their last keys."""
+"""Queues a pool's blocks for upload to object storage.
+
+Each object holds a *run*: consecutive blocks of one prefix. The queue keeps only the key of each run's last block, which
+identifies the whole run.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +34,16 @@ class _Tail(NamedTuple):
 
 
 class PendingRuns:
-    """Queues the blocks of ``store`` for upload, oldest first, in *runs* of consecutive blocks. Event loop only.
+    """Queues a pool's blocks for upload to the object store, oldest first. Use it only on the event loop.
 
-    A run normally has RUN_BLOCKS blocks and becomes one object. A shorter run is queued at the end of a batch of blocks that
-    SGLang has stored, and at the end of a prefix for which vLLM has stored a *tail*: a hybrid model's sliding window or recurrent
-    state. The tail itself is queued as one run of any length, whose parent is the prefix's last block.
+    Consecutive blocks are grouped into *runs*. A run normally has RUN_BLOCKS blocks and becomes one object. It can be shorter
+    where a batch that SGLang has stored ends.
 
-    Values that clients store under their own keys are left out, because their objects could not be found without their first
-    blocks.
+    For a hybrid model, vLLM also stores the sliding window or recurrent state at the end of a prefix, called a *tail*. The
+    prefix's last run ends there, and the tail follows it as one run of any length.
+
+    Data that clients store through the key-value API is not uploaded, because a reader would need a value's first block to find
+    its objects.
     """
 
     def __init__(self, store: Store, is_head: Callable[[BlockId], bool]) -> None:
@@ -61,9 +67,8 @@ class PendingRuns:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:
                 await asyncio.sleep(0)
-        # Queue the uploads of a hybrid model's newly stored sliding windows and recurrent states last. If such blocks were
-        # evicted and then stored again, the old eviction event, which the loop above processes, would otherwise cancel their new
-        # upload.
+        # Queue the uploads of a hybrid model's sliding-window and recurrent-state blocks only after the loop above has processed
+        # all evictions. Otherwise, if a block was evicted and then stored again, the old eviction would cancel its new upload.
         while self._new_tails:
             tail = self._new_tails.popleft()
             self._tails[tail.keys[-1]] = tail
@@ -94,7 +99,10 @@ class PendingRuns:
         return []
 
     def select_ends(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
-        """Return the last block key of each object that the cached part of the prefix ``keys`` is uploaded as."""
+        """Return the keys at which the cached part of the prefix ``keys`` is split for upload to the object store.
+
+        Each object holds several consecutive blocks, and each returned key is that of an object's last block.
+        """
         if (first := self._store.peek(keys[0])) is None or keys[0] in self._values or self.is_tail(keys[0]):
             return ()
         if self._has_batches:
@@ -136,8 +144,8 @@ class PendingRuns:
         ends: list[BlockKey] = []
         end = self._store.count_prefix(keys)
         while end > 0 and (last := self._store.peek(keys[end - 1])) is not None:
-            # SGLang stores a prefix in batches, and ``place`` is a block's index within its batch. So ``start`` is where the
-            # batch of ``last`` begins in ``keys``, and is negative if it begins before ``keys[0]``.
+            # Find the index in ``keys`` at which this batch of blocks starts. SGLang stores a prefix in batches, and ``place`` is
+            # a block's index within its batch. The result is negative if the batch starts before ``keys[0]``.
             start = end - 1 - last.place
             if self._is_leaf(keys[end - 1]):
                 ends.append(keys[end - 1])
@@ -185,7 +193,10 @@ class PendingRuns:
                 keys.clear()
 
     def _find_run(self, end: BlockKey) -> Run | None:
-        """Return the blocks of the queued upload that ends at the key ``end``. If one was evicted, dequeue it and return None."""
+        """Return the consecutive blocks of the queued upload whose last block has the key ``end``.
+
+        If any of them has been evicted from memory, remove the upload from the queue and return None.
+        """
         run = self._read_tail(self._tails[end]) if end in self._tails else self._read_run(end)
         if run is None:
             self._drop(end)
@@ -207,8 +218,8 @@ class PendingRuns:
         while len(run) < num_blocks and key is not None and (block := self._store.peek(key)) is not None:
             run.append(Stored(key, block.parent))
             key = block.parent
-        # Finding fewer than ``num_blocks`` blocks normally means that one was evicted, so the object cannot be uploaded. But
-        # SGLang stores blocks in batches, and ``num_blocks`` can be too high if two batches overlapped. For SGLang, also accept a
-        # shorter list if the parent links ended by themselves (``key`` is None) and not at an evicted block.
+        # The object can be uploaded only if none of its blocks has been evicted, which normally means that all ``num_blocks``
+        # were found. With SGLang, that count can be too high if two of its store calls overlapped. There it is enough that the
+        # walk reached a block without a parent (``key`` is None).
         is_whole = len(run) == num_blocks or (self._has_batches and key is None)
         return tuple(reversed(run)) if is_whole else None

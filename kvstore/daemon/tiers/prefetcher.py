@@ -1,4 +1,4 @@
-"""Restores a prefix in the background while its request waits in a queue."""
+"""Loads a prompt's cached KV blocks into host memory in the background, while its request waits in a queue."""
 
 from __future__ import annotations
 
@@ -46,7 +46,11 @@ class Prefetcher:
                 self._group = None
 
     def submit(self, request: Prefetch) -> None:
-        """Start to restore as much of the prefix as the limits allow. A prefetch is a hint, so this never fails."""
+        """Start to load a queued request's prefix into the sidecar's memory in the background.
+
+        A prefetch is only a hint, so this never fails. It loads less or nothing if memory is short or too many prefetches are
+        running.
+        """
         node = self._node
         store = self._node.store_or_none
         keys = request.keys

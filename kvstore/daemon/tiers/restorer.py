@@ -75,17 +75,19 @@ class Restorer:
         named: Named | None = None,
         skip_objects: bool = False,
     ) -> Acquired:
-        """Restore as much of the request's prefix as possible, and then acquire its blocks.
+        """Fill a request's cache misses from disk, peers or the object store, and then reserve its blocks for the worker.
 
-        ``hits_only`` acquires only the cached prefix, and no blocks after it. ``waits`` retries for as long as only a lack of
-        free blocks, or a slow or opening tier, causes a miss. If the client derives its keys from block names instead of tokens,
-        ``named`` has those names, to find blocks that were stored separately for each rank. ``skip_objects`` leaves out the
-        object store.
+        Args:
+            hits_only: Reserve only the cached prefix, and allocate no blocks for the rest of the prompt.
+            waits: Retry while a miss is temporary, because free blocks are lacking or a storage tier is slow or still opening.
+            named: The block names, if the client derives its keys from names instead of tokens. They serve to find blocks that
+                earlier releases stored separately for each rank.
+            skip_objects: Do not read from the object store.
 
         Raises:
-            CancelledByCallerError: The owner was released or the worker detached in the meantime.
-            OverloadedError: ``waits`` is set, and the call has run out of time or too many are waiting. The caller asks again
-                until its own deadline.
+            CancelledByCallerError: The request was released or the worker detached in the meantime.
+            OverloadedError: ``waits`` is set, and the call has timed out or too many calls are waiting. The caller retries until
+                its own deadline.
         """
         store = self._node.generation.store
         owner = request.owner
@@ -114,9 +116,9 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        # A snapshot of the pool's count of failed allocations, taken before each restore. If the count then rises, the restore
-        # may have stopped for lack of memory, and is worth retrying for a caller that is willing to wait. Start at -1, so that a
-        # timeout before the first restore also counts as worth retrying.
+        # Remember the pool's count of failed allocations before each attempt to load the blocks into memory. If the count rises,
+        # the attempt may have run out of memory, and is worth retrying. The initial -1 makes a timeout before the first attempt
+        # look like such a rise.
         num_refusals = -1
         try:
             with contextlib.suppress(TimeoutError):
@@ -156,9 +158,9 @@ class Restorer:
     async def _restore(
         self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, skip_objects: bool
     ) -> None:
-        """Load the request's missing blocks from disk, peers or the bucket, and protect its cached prefix from eviction.
+        """Load the request's missing blocks from disk, peers or object storage, or wait for a request that is loading them.
 
-        The blocks are held under the owner ID ``lease``. If another request is already loading them, wait for it instead.
+        The request's cached prefix is protected from eviction by a lease, whose ID is ``lease``.
         """
         keys = request.keys
         before = -1
@@ -168,8 +170,8 @@ class Restorer:
                 stored = await self._try_sources(lease, request, stored, skip_objects=skip_objects)
                 break
             await asyncio.wait({other})
-            # This request has waited for a concurrent restore of the same blocks. If that one tried all of disk, peers and
-            # bucket, loop again only if it extended the prefix. If it was cut short, -1 forces another iteration.
+            # Another request was restoring the same blocks. If it was cut short, always try again, which -1 ensures. Otherwise it
+            # has already tried the disk, peers and bucket, so continue only if the cached prefix has grown.
             before = -1 if other.cancelled() else stored
         # Finally, try to assemble the missing blocks from the per-rank KV shards that earlier releases stored. Do so even after
         # waiting for another restore of this prefix: finding shards needs the prompt's tokens, which that restore lacked if it
@@ -211,11 +213,12 @@ class Restorer:
             done.cancel()
 
     def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
-        """Protect all cached leading blocks of ``keys`` from eviction under ``lease``, and return their number.
+        """Protect the blocks of the prefix ``keys`` that are in memory from eviction during a restore, and return their number.
 
-        This is not counted as a cache hit, because the hit is counted when the request takes the blocks after the restore.
+        ``lease`` is the ID under which they are reserved. No cache hit is counted until the request takes the blocks after the
+        restore.
         """
-        # This property is read only because it raises if the worker has detached, which ends the restore.
+        # Abort the restore if the worker has detached from the sidecar: reading ``generation`` raises in that case.
         _ = self._node.generation
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
 

@@ -1,7 +1,7 @@
-"""Moves blocks between a pool and the contiguous slots in which the disk and the object store keep them.
+"""Copies KV blocks between a memory pool and slots, the contiguous form in which disks and object stores keep them.
 
-``fill`` copies each batch on the event loop after checking that its blocks are still held, so reallocated blocks are never
-overwritten.
+A restore may lose its destination blocks while it waits for data. ``fill`` therefore checks that they are still reserved and
+copies into them without yielding the event loop, so that it never overwrites reallocated blocks.
 """
 
 from __future__ import annotations
@@ -78,9 +78,10 @@ class SlotBuffer:
 
         @lru_cache(2)
         def locate_slots(count: int) -> tuple[_Words, _Words, _Words]:
-            """Return the offsets and lengths of the byte ranges to copy for the buffer's first ``count`` blocks.
+            """Return ``(offsets, lengths, ends)`` for the byte ranges that make up the buffer's first ``count`` blocks.
 
-            The third array has, for each block, the index after its last range.
+            A block is copied as several ranges, because its pages are scattered in the pool. ``ends[i]`` is the number of ranges
+            up to and including those of block ``i``.
             """
             starts = np.arange(count) * slot_bytes
             ends = np.arange(1, count + 1) * len(order)
@@ -125,10 +126,10 @@ class SlotBuffer:
 
 
 class SlotBuffers:
-    """Lends I/O buffers with room for ``slots`` blocks each to threads, and allocates them as needed.
+    """A pool of buffers that I/O threads borrow. It grows as needed, and each buffer holds one batch of ``slots`` blocks.
 
     Attributes:
-        group_batches: How many batches the event loop handles at a time. Waking it for each would cost as much as the copy.
+        group_batches: How many batches the event loop handles per wake-up. A wake-up costs as much as copying one batch.
     """
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
@@ -159,7 +160,7 @@ class SlotBuffers:
                 buffer.memory.fill(0)
 
     def wait_until_free(self) -> None:
-        """Block until the threads have returned all I/O buffers that they were using."""
+        """Block until every I/O buffer that was lent to a thread has been returned."""
         with self._returned:
             self._returned.wait_for(lambda: not self._num_lent)
 
@@ -210,22 +211,25 @@ async def fill(
     came: ProgressCallback = ignore_progress,
     namespace: Namespace = NO_NAMESPACE,
 ) -> range:
-    """Copy the blocks that follow ``keys[:stored]`` into the pool and cache them. Return their range of indices in ``keys``.
+    """Extend a cached prefix with blocks from a slower tier. Return the range of indices in ``keys`` that was added.
 
-    The callback ``read`` supplies the data: given the index of the first missing block, it yields (buffer, number of blocks)
-    pairs. The pool's blocks are allocated under the ID ``owner``, and releasing that owner stops the copying.
+    Args:
+        owner: The ID under which the pool's blocks are reserved. Releasing that reservation stops the copying.
+        stored: How many of the prefix's block ``keys`` are already cached.
+        read: Takes the index of the first missing block, and yields the data as (buffer, number of blocks) pairs.
     """
     try:
         held = store.acquire(owner, keys, len(keys), namespace)
     except OutOfBlocksError:
         return range(stored, stored)
     first = done = held.cached_blocks
-    # Some of the first ``stored`` blocks have been evicted since the caller counted them, which can happen if it holds no lease
-    # on them. Blocks after that gap would be unusable, so restore nothing.
+    # The caller found the prompt's first ``stored`` blocks in memory, but some have been evicted since. A prefix hit ends at the
+    # first missing block, so restoring the later blocks would be useless.
     if done < stored:
         return range(done, done)
     came(len(held.blocks), done)
-    # Read from the end of what is cached now, because other requests may have extended the prefix.
+    # Start reading at the first block that is not in memory. Other requests may have cached more of this prefix since the caller
+    # looked it up.
     async with contextlib.aclosing(read(done)) as parts:
         async for buffer, count in parts:
             if store.blocks_of(owner) != held.blocks:

@@ -22,7 +22,8 @@ T = TypeVar("T")
 HANG_SECONDS = 5.0
 NOT_RESPONDING = "the drive is not responding"
 _SLOW_FACTOR = 6
-# The wait for a drive is split into steps, so that a freeze of the whole process uses up only one and is not taken for a hang.
+# A drive's I/O timeout is split into this many shorter waits. If the whole process is paused, only one of them expires, so a
+# healthy drive is not reported as hung.
 _NUM_STEPS = 5
 
 
@@ -52,10 +53,10 @@ class TimedDrive(Drive):
 
 
 class WatchedDrive(Drive):
-    """Runs work on threads of its own, and raises TimeoutError if that takes too long. Create it on the event loop.
+    """Runs a drive's I/O on dedicated threads, and raises TimeoutError if the drive hangs. Create it on the event loop.
 
-    Work that has timed out may still change the drive's files and use its descriptors. Until it ends, the drive refuses all
-    other work and closes nothing.
+    An operation that has timed out keeps running, and may still change files. Until it ends, new operations are refused and its
+    file descriptors stay open.
     """
 
     def __init__(self) -> None:

@@ -14,9 +14,9 @@ _EPOCHS_PER_POOL = 64
 # back to LRU while it exceeds _MAX_DEBT. It never drops below -_MAX_CREDIT, so past gains cannot delay that for long.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
-# The pool falls back to LRU while the learned policy has a large deficit of hits against a simulated LRU cache. The deficit
-# cannot shrink during the fallback, because both then get the same hits. So that the learned policy is eventually retried, the
-# deficit is reduced by the first amount per LRU hit, and by the second per block that a request releases.
+# Eviction falls back to LRU while the adaptive policy is far behind a simulated LRU cache in hits. During the fallback both get
+# the same hits, so the adaptive policy would never catch up and be retried. Its deficit is therefore reduced by _FORGIVEN_PER_HIT
+# for each LRU hit, and by _FORGIVEN_PER_BLOCK for each block that a request releases.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
 # Evicting by predicted reuse is safe only if clients store a block again after missing it. Otherwise one wrong eviction loses all
@@ -29,7 +29,8 @@ _MAX_UNREPLACED = 0.25
 class LruGuard:
     """Decides when the adaptive eviction policy should fall back to LRU, by estimating the hits that LRU would get.
 
-    The pool has ``num_blocks`` blocks. A ``visit`` argument is the sequence number of one request's use of consecutive blocks.
+    ``num_blocks`` is the size of the pool. Each access by a request to a range of blocks has a sequence number, which the methods
+    take as ``visit``.
 
     Attributes:
         num_cached: The current number of evictable blocks in the pool, which is the capacity of the simulated LRU cache.
@@ -58,17 +59,18 @@ class LruGuard:
         return not self._has_replaced or self._num_unreplaced > _MAX_UNREPLACED * self._size
 
     def count_missed(self, num_blocks: int) -> None:
-        """Count evicted blocks that a lookup has missed.
+        """Record that a lookup has missed ``num_blocks`` blocks because they had been evicted.
 
-        If clients store too few of them again, eviction falls back to LRU, because a wrong eviction then loses all later hits.
+        If clients seldom store such blocks again, a wrong eviction loses all later hits on a block instead of just one. Evicting
+        by predicted reuse is then too risky, so the pool falls back to LRU.
         """
         self._num_unreplaced = min(self._num_unreplaced + num_blocks, self._size)
 
     def count_replaced(self, num_blocks: int) -> None:
         """Record that clients have stored ``num_blocks`` evicted blocks again.
 
-        The pool evicts by predicted reuse only while clients do this, because a wrong eviction then costs only one miss.
-        Otherwise it falls back to LRU.
+        If clients store missed blocks again, a wrong eviction costs only one miss. If they do not, it loses all later hits on the
+        block, so the pool falls back from adaptive eviction to LRU.
         """
         self._has_replaced = True
         self._num_unreplaced = max(self._num_unreplaced - 2 * num_blocks, -self._size)
@@ -85,9 +87,9 @@ class LruGuard:
         self._debt -= _FORGIVEN_PER_BLOCK * num_blocks
 
     def supersede(self, visit: int, num_blocks: int) -> None:
-        """Remove blocks that are being used again from their old position in the simulated LRU order.
+        """Remove reused blocks from their old position in the simulated LRU cache, the eviction policy's baseline.
 
-        ``visit`` is the sequence number of their previous use.
+        Cache accesses are numbered in order, and ``visit`` is the number of the blocks' previous access.
         """
         if (epoch := bisect(self._starts, visit) - 1) >= 0:
             self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
@@ -102,7 +104,7 @@ class LruGuard:
         self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks
 
     def _count_later(self, visit: int) -> float:
-        """Estimate how many distinct blocks have been used since an earlier use, which is its LRU stack distance."""
+        """Estimate the LRU stack distance of cache access number ``visit``: how many distinct blocks were used since."""
         later = bisect(self._starts, visit)
         if not later:
             return self._size

@@ -45,17 +45,18 @@ _STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4)
 
 
 class ReuseModel:
-    """Learns the chance of reuse for each class of blocks, by age.
+    """Learns how likely a cached block is to be reused, given its age and its *class* (blocks with similar past use).
 
-    A class is a flat index into an array of ``shape``, whose axes are features. The first feature is the class's *kind*.
+    A class is one combination of feature values, numbered as a flat index into ``shape``, which has one axis per feature. The
+    first feature is called the *kind*. Within a kind, each other feature multiplies the reuse rate by a learned factor, so
+    classes with a feature in common share training data.
 
-    Within a kind, each other feature multiplies the hazard by a factor, so a class learns from all that share any feature with
-    it. The model is fitted to the latest ``window`` *releases* (a request finishing with some blocks, which stay cached), and so
-    follows a workload that changes.
+    One training sample is a request that finishes and leaves blocks cached. Only the latest ``window`` samples are used, so the
+    model follows a changing workload.
 
     Attributes:
         values: The expected hits per second of a cached block, by class and age bin. :meth:`refit` updates it in place.
-        is_gradual: Spread every fit over several calls of :meth:`refit`.
+        is_gradual: Whether each fit is spread over several calls of :meth:`refit`.
     """
 
     def __init__(self, shape: tuple[int, ...], window: int = 1 << 15) -> None:
@@ -66,10 +67,11 @@ class ReuseModel:
         self._num_reuses = 0
         self._next_fit = 0
         self._phase = 0.0
-        self._steps: Iterator[bool] = iter(())  # The remaining steps of a fit that is spread over several calls.
-        # The training data is in two ring buffers. The first has an entry for each time a request finishes with some blocks:
-        # their class (_classes), the time (_times), and the fraction of them not reused since (_unused). The second has an entry
-        # for each reuse: the ID of the entry in the first buffer (_reused), the blocks' age bin (_bins), and the fraction reused
+        # Refitting the model can be spread over several calls of refit(). This iterator runs the remaining steps.
+        self._steps: Iterator[bool] = iter(())
+        # The model learns from two ring buffers. The first logs each time that a request releases blocks: their usage category
+        # (_classes), the time (_times), and the fraction not reused since (_unused). The second logs each later cache hit on such
+        # blocks: the ID of their release (_reused), the histogram bin of their age (_bins), and the fraction that was hit
         # (_fractions).
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
@@ -94,18 +96,22 @@ class ReuseModel:
         self._num_releases += 1
         if class_ not in self._seen:
             neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
-            # This class of blocks has no observations yet. Until the model is refitted, it borrows the predicted hit rates of the
-            # observed class with the nearest index.
+            # Reuse is predicted per class of blocks with similar past use, and this class is new. Until the model is refitted,
+            # borrow the predicted hit rates of the known class with the nearest class number.
             self.values[int(class_)] = self.values[int(neighbor)]
             self._seen.add(class_)
             self._next_fit = 0
         return number
 
     def sample_release(self, class_: int, now: float, num_cached: int) -> int:
-        """Sample the event that a request has finished with some cached blocks, as training data for predicting their reuse.
+        """Record a sample of the *releases*, in which a request finishes and leaves blocks cached, to learn their reuse.
 
-        Returns the sample's ID, or -1 if the event is skipped. The cache holds the blocks of about ``num_cached`` such events.
-        The sampling rate is set so that the fixed-size sample buffer spans twice that many.
+        Return this release's ID, or -1 if it is not sampled.
+
+        Args:
+            class_: The group of blocks with similar past use to which the released blocks belong.
+            num_cached: About how many releases still have blocks in the cache. The sampling rate is set so that the fixed-size
+                training buffer reaches back twice that many releases.
         """
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         if 2 * num_cached * self._phase > self._window and class_ in self._seen:
@@ -129,7 +135,10 @@ class ReuseModel:
             self._num_reuses += 1
 
     def refit(self, now: float) -> None:
-        """Refit the reuse model and update ``values`` if enough blocks were released since the last fit, or continue a fit."""
+        """Refit the model that predicts block reuse, if enough new observations have accumulated.
+
+        This updates ``values``, the expected hits per second of cached blocks. A large fit is spread over several calls.
+        """
         if next(self._steps, False):
             return
         if self._seen and self._num_releases >= self._next_fit:
@@ -153,9 +162,10 @@ class ReuseModel:
     def fit_lifetimes(self, room: int, now: float) -> Floats:
         """Return a time to live, in seconds since the last use, for each class of blocks (those with similar past use).
 
-        ``room`` is the cache's capacity, counted in this model's samples. Among the samples that still await reuse, the times
-        keep about the ``room`` with the highest expected hit rates. If all fit, the result is all zeros, which favors no class. A
-        class that was never sampled gets the time of a sampled class with a nearby index.
+        The times are chosen so that the blocks with the highest expected hit rates roughly fill the cache. If everything fits,
+        all times are zero, which favors no class. A class that was never observed gets the time of a neighboring class.
+
+        This model observes only a sample of the blocks, and ``room`` is how many of those fit in the cache.
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:

@@ -24,7 +24,7 @@ __all__ = ["SHAPE", "History", "Visit"]
 
 class _Kind(IntEnum):
     REUSED = 0
-    """Blocks that an earlier request has used too, and that this request does not extend as a conversation's next turn."""
+    """Blocks that an earlier request has used too, unless the current request is the next turn of that conversation."""
     EXTENDED = 1
     """A conversation's next turn: blocks that repeat most or all of an earlier prompt, and the new blocks after them."""
     BRANCH = 2
@@ -40,7 +40,8 @@ class _Kind(IntEnum):
 _TURN_EDGES = (1, 2, 3, 5, 9, 17, 33, 65)
 # These bin edges classify blocks by the pause between their conversation's turns, in seconds.
 _PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)
-_LENGTH_EDGES = (2, 8, 32, 128, 512)  # These bin edges classify a range of blocks by how many blocks it has.
+# To predict reuse, consecutive blocks that a request uses are classified by their number. These are the bin edges.
+_LENGTH_EDGES = (2, 8, 32, 128, 512)
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
 # Two uses of a block within this time count as one. Otherwise, restoring a block from a lower tier and then handing it to the
@@ -56,22 +57,25 @@ _BLOCKS_PER_VISIT = 8
 # waits for all of it. Evictions use the old predictions until the last step, which in so large a pool affects only a small share
 # of the blocks.
 _MIN_GRADUAL_BLOCKS = 1 << 17
-# Besides KV, a pool can store clients' multi-block byte strings (values), which are best evicted whole. Once the policy has
-# detected such values, it evicts that way for at least this many further accesses to the cache.
+# Besides KV, clients can store byte strings (values) that span several blocks. Once the eviction policy detects such values, it
+# evicts each value's blocks together for at least this many further cache accesses.
 _MIN_VALUE_VISITS = 4096
-# Clients' multi-block byte strings (values) are best evicted whole, so the policy detects them by their access pattern: a client
-# first reads a value's first block alone, whereas a KV lookup asks for a whole prefix. Detection takes _MIN_SIGNS such reads that
-# miss the cache, at most _MAX_SIGN_GAP accesses apart.
+# Besides KV, clients can store byte strings that span several blocks and are best evicted whole. A read of one starts with its
+# first block alone, whereas a KV lookup asks for a whole prefix. The policy assumes that it caches such strings once _MIN_SIGNS
+# first-block reads have missed, at most _MAX_SIGN_GAP cache accesses apart.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
 
 class Group(NamedTuple):
-    """Consecutive blocks that a request has just finished with, and that were also used together the previous time.
+    """Consecutive blocks that a request has just released, and that were also used together the previous time.
 
-    ``visit`` is the sequence number of that previous use, or 0 if none is known. ``key``, ``place`` (the index in the prefix),
-    ``stored_at`` and ``acquired_at`` describe the first block. ``acquired_at`` is when a request last took that block from the
-    cache, or 0 if none has since it was stored.
+    Attributes:
+        visit: The sequence number of that previous use, or 0 if none is known.
+        key: The first block's key.
+        place: The first block's index in the prompt's blocks.
+        stored_at: When the first block was cached.
+        acquired_at: When a request last took the first block from the cache, or 0 if none has since it was cached.
     """
 
     starts_chain: bool
@@ -85,10 +89,10 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class _Part:
-    """Consecutive blocks of a prefix that share a history of use, and so get the same prediction of reuse.
+    """Consecutive blocks of a prefix that have the same access history, and so get the same prediction of reuse.
 
-    ``length`` is a feature for that prediction. It counts only the newly stored blocks if there are any, and otherwise equals
-    ``num_blocks``.
+    ``length`` is the size in blocks that the predictor sees. If the latest request appended new blocks to cached ones, it counts
+    only the new blocks.
     """
 
     num_blocks: int
@@ -131,10 +135,10 @@ class History:
 
     @property
     def should_follow_lru(self) -> bool:
-        """Whether to evict in LRU order instead of by predicted reuse.
+        """Whether to evict in LRU order, because evicting by predicted reuse is too risky.
 
-        That is so if LRU would have had clearly more hits, if clients do not store missed blocks again, or if blocks stay cached
-        for longer than this history reaches back.
+        That is so in three cases. LRU would have had clearly more hits. Or clients do not store blocks again after a miss, so a
+        wrong eviction loses all later hits. Or cached blocks are older than the recorded access history.
         """
         return self.guard.is_behind or self.guard.are_evictions_final or self.guard.count_visits() > self._visits.capacity
 
@@ -142,10 +146,10 @@ class History:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
 
     def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Record that a request has finished with ``chain``, the blocks of a prefix. This is the path without the C++ extension.
+        """Record that a finished request has used the prefix blocks ``chain``, so that their reuse can be predicted.
 
-        The blocks are split into ranges with the same history of use. For each range, this yields the new :class:`Visit` record
-        and the range's slice of ``chain``.
+        Consecutive blocks with the same history of use form a group. For each group, this yields a :class:`Visit` that describes
+        the new use, and the group's slice of ``chain``. It is called only if the C++ extension is not in use.
         """
         groups = []
         first = 0
@@ -161,10 +165,15 @@ class History:
             first = part.stop
 
     def classify(self, chain: Sequence[Group], now: float, skew: float) -> list[Visit]:
-        """Record that a request has released a prefix, and return a :class:`Visit` per range of blocks with one history of use.
+        """Record that a request has released a prefix, and classify its blocks so that their reuse can be predicted.
 
-        ``chain`` has the prefix's blocks in token order. ``now`` is on the policy's clock, which is ``skew`` seconds ahead of the
-        pool's clock that gave the blocks their ``stored_at`` times.
+        Consecutive blocks with the same history of earlier uses are classified together. Return one :class:`Visit`, the record of
+        this use, for each such range.
+
+        Args:
+            chain: The prefix's blocks in token order.
+            now: The time on the eviction policy's clock.
+            skew: The seconds by which that clock is ahead of the pool's clock, which timestamps the blocks.
         """
         prompt_end = chain[-1].place + chain[-1].num_blocks
         visits = []
@@ -195,14 +204,17 @@ class History:
                 self._visits.update(past)
 
     def find_class(self, key: BlockKey) -> int:
-        """Return the reuse class that a block got at its latest use, or 0 if the history no longer has that use."""
+        """Return a block's class, the number of the group of similarly used blocks from which its reuse is predicted.
+
+        The class was assigned at the block's latest use. Return 0 if that use is no longer remembered.
+        """
         return self._visits.get_class(self.find_visits((key,))[0])
 
     def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
-        """Split a prefix that a request has finished with into ranges of blocks that have the same history of use.
+        """Split a finished request's blocks into ranges with the same history of use, each of which gets one eviction priority.
 
-        Blocks that were used before are reported to the model that predicts reuse. The new blocks of a conversation's next turn
-        stay in one range with its earlier turns.
+        A conversation's new turn stays in one range with its earlier turns. This also records each reuse of a block in the
+        statistics from which future reuse is predicted.
         """
         parts: list[_Part] = []
         before = None
@@ -227,9 +239,8 @@ class History:
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
                     size += parts.pop().num_blocks
                 elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
-                    # These blocks are the rest of a client's multi-block byte string (value). Its first block was read
-                    # separately, and so formed a range of its own. Merge the two ranges, so that the whole value gets one
-                    # eviction priority.
+                    # A byte string that a client has stored can span several blocks, which should share one eviction priority.
+                    # Its first block was read separately from these remaining ones, so merge the two ranges.
                     size += parts.pop().num_blocks
                 parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
@@ -241,10 +252,10 @@ class History:
         return parts
 
     def _is_value(self, past: Visit) -> bool:
-        """Record that only the first block of a prefix was requested, and return whether the pool seems to store values.
+        """Record a lookup of only a prefix's first block, and guess whether the pool stores byte strings instead of KV.
 
-        Values are clients' multi-block byte strings, which are best evicted whole. Unlike KV, they are read starting with the
-        first block alone, so several such requests in close succession reveal them. ``past`` is the block's previous use.
+        Clients' byte strings (values) are best evicted whole. A client reads one by first requesting its first block alone, so
+        several such lookups in close succession suggest values. ``past`` is the block's previous use.
         """
         if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
             self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1
@@ -254,10 +265,11 @@ class History:
         return self.has_values
 
     def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
-        """Tell the model that predicts reuse that blocks of the earlier use ``past`` have been used again.
+        """Train the reuse predictor: ``num_blocks`` blocks of the earlier request ``past`` have been used again.
 
-        Blocks whose reuse was already reported when a lookup missed them are skipped. Returns the updated number of turns of the
-        blocks' conversation, and its mean pause between turns in seconds.
+        A cache miss also counts as a reuse, so blocks that were counted at a miss are not counted again when they are stored.
+
+        Returns the conversation's updated number of turns, and its mean pause between turns in seconds.
         """
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
         num_counted = 0 if is_hit else min(num_blocks, past.num_missed)

@@ -50,8 +50,9 @@ class Adaptive(Policy):
         self._now = 0.0
         self._num_spared = 0
         self._num_evicted = 0
-        # New blocks are protected until a certain number of others have been evicted, so that a lower tier can copy them. To tell
-        # when that is, each recent eviction is recorded as (total blocks evicted before it, time).
+        # A new block is not evicted until _num_spared other blocks have been, which gives a lower tier such as the disk time to
+        # copy it. This history tells which blocks are still that new. Each entry is (total blocks evicted earlier, time of the
+        # eviction).
         self._evictions: deque[tuple[int, float]] = deque()
         self._spared_since = 0.0
 

@@ -1,6 +1,6 @@
-"""Keeps the adaptive policy's eviction order without the native core.
+"""The pure-Python fallback that ranks blocks for the adaptive eviction policy. Pure (no I/O).
 
-A *run* is blocks that were last used together. Pure (no I/O).
+Blocks that were last used together form a group, called a *run*.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ _TIE_BREAK = 1e-13
 class _Run:
     """Consecutive cached blocks that were last used together, and that share one eviction score.
 
-    ``anchors`` are the keys of these blocks' parents outside the run, which must not be evicted before it.
-
-    While a request uses the blocks, they move from ``blocks`` to ``acquired``. They can later move back in one step, which saves
-    updating each block on every turn of a conversation. That shortcut is off once one of them has joined another run.
+    Attributes:
+        anchors: The keys of these blocks' parents outside the run. A parent must not be evicted before its children.
+        acquired: The blocks that a request is using. They are remembered so that they can return to ``blocks`` all at once, which
+            saves updating each on every chat turn. That works only if none has joined another run meanwhile.
     """
 
     visit: Visit
@@ -52,11 +52,12 @@ class Runs:
     """
 
     def __init__(self, num_blocks: int) -> None:
-        # Maps each block to its run, the consecutive blocks with which it was last used. The entry stays while a request uses the
-        # block, so that the same run object can take it back afterwards.
+        # Maps each block to its run, a group of consecutive blocks that were last used together. A block keeps its entry while a
+        # request uses it, so that it can rejoin that group when it is released.
         self._run_of: dict[Block, _Run] = {}
         self._num_blocks = 0
-        # For each block key, the number of cached runs that continue its prefix. A block that has any cannot be evicted yet.
+        # For each block key, the number of cached block sequences that continue its prefix. The block cannot be evicted until
+        # they are gone.
         self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
         # The run (blocks that were last used together) that was evicted from most recently. If some of its blocks remain, the
@@ -112,8 +113,9 @@ class Runs:
     def evict(self, count: int, estimate_values: Estimator, *, finishes_runs: bool) -> list[Block]:
         """Evict and return the ``count`` blocks with the lowest expected hit rate.
 
-        If ``finishes_runs`` is set and the previous call evicted only part of a run (blocks that were last used together), the
-        rest of that run goes first. This is for clients' multi-block values, which are useless once a block is missing.
+        A client can store a byte string that spans several blocks, and is useless once one is missing. For such data, set
+        ``finishes_runs``. If the previous call evicted only part of a run (blocks that were last used together), the rest of that
+        run is then evicted first.
         """
         evicted: list[Block] = []
         if finishes_runs and self._cut is not None and self._cut.blocks:
@@ -129,7 +131,10 @@ class Runs:
         return evicted
 
     def _rank(self, max_runs: int, estimate_values: Estimator) -> list[_Run]:
-        """Return the ``max_runs`` runs of cached blocks that promise the fewest hits, in eviction order. Ties go oldest first."""
+        """Return the next ``max_runs`` groups of consecutive cached blocks (runs) to evict.
+
+        Those with the fewest expected hits come first. In a tie, the oldest comes first.
+        """
         rows = slice(len(self._runs))
         values = estimate_values(self._classes[rows], self._times[rows])
         values *= 1 + _TIE_BREAK * (self._releases[rows] - self._releases[0])
@@ -137,9 +142,10 @@ class Runs:
         return list(map(self._runs.__getitem__, chosen[values[chosen].argsort()].tolist()))
 
     def _evict_in_order(self, ranked: Iterable[_Run], max_blocks: int, evicted: list[Block]) -> None:
-        """Append blocks to ``evicted`` until it has ``max_blocks``, taking them from the runs of cached blocks in ``ranked``.
+        """Evict blocks and append them to ``evicted``, until that list has ``max_blocks`` entries.
 
-        The runs are taken in order, except that a block is postponed until all blocks that extend its prefix have been evicted.
+        ``ranked`` lists the candidates in eviction order, as groups of consecutive blocks. A block's turn is postponed until all
+        its descendants in the prefix tree have been evicted.
         """
         waiting: dict[BlockKey | None, _Run] = {}
         for next_run in ranked:
@@ -168,10 +174,10 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Try to take several blocks, from ``blocks[first]`` on, out of the eviction order in one step. Return how many.
+        """Try to remove several blocks, from ``blocks[first]`` on, from the eviction order at once. Return how many.
 
-        The order is kept in runs of blocks that were last used together. This fast path applies only if the blocks make up the
-        first half or more of one run. Otherwise it returns 0 and changes nothing.
+        Blocks that were last used together form a list, called a run. This fast path applies only if the given blocks match the
+        start of a run and cover at least half of it. Otherwise it returns 0 and changes nothing.
         """
         run = self._run_of[blocks[first]]
         leading = blocks[first : first + len(run.blocks)]

@@ -1,6 +1,6 @@
-"""The records of recent visits (uses of consecutive blocks), packed so that they cost the garbage collector nothing.
+"""Stores the recent cache accesses (visits) from which the eviction policy learns. Pure (no I/O).
 
-Pure (no I/O).
+A visit is one use of consecutive blocks. Visits are stored in binary form, so that Python's garbage collector need not scan them.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from kvferry.keys import BlockKey
 
 @dataclass(slots=True, eq=False)
 class Visit:
-    """One use of consecutive blocks that have the same history of earlier uses.
+    """The eviction policy's record of one use of consecutive cached blocks that share the same access history.
 
     Attributes:
-        release: The ID of this use in the model that predicts reuse, or -1 if the model did not sample it.
-        num_turns: How many uses led up to this one. New blocks take it from the prefix that they extend.
-        pause: The moving geometric mean of the seconds between those uses.
+        release: The ID under which the reuse predictor tracks this use, or -1 if it was not sampled.
+        num_turns: How many uses led up to this one. New blocks inherit the count of the prefix that they extend.
+        pause: The typical number of seconds between those uses, as a moving geometric mean.
         prompt_end: The length in blocks of the whole prompt to which these blocks belonged.
-        last_key: Unused, as is ``acquired_at``. Both remain for compatibility with callers of earlier kvferry versions.
+        last_key: Unused, as is ``acquired_at``. Both remain for backward compatibility.
         number: The sequence number of this use, counted from 1.
-        num_missed: How many of the blocks a later lookup has missed. They have already counted as reused, and must not count
-            again when they are next stored.
+        num_missed: How many of the blocks a later lookup asked for but did not find. Such a miss counts as a reuse, so storing
+            the block again must not count as a second one.
     """
 
     class_: int = 0
@@ -69,14 +69,18 @@ class VisitLog:
         _RECORD.pack_into(self._records, visit.number % self.capacity * _RECORD.size, *_get_fields(visit))
 
     def get_class(self, number: int) -> int:
-        """Return the class (group with similar past use) that blocks were assigned at the use with this sequence ``number``.
+        """Return the reuse class of the blocks in log entry ``number``, or 0 if the log has dropped that entry.
 
-        Returns 0 if the log no longer has that use. This must be cheap, because the disk tier calls it for each evicted block.
+        A class groups blocks with a similar access history. This must be cheap, because the disk tier calls it for each evicted
+        block.
         """
         return int(self._read(number)[0]) if self._has(number) else 0
 
     def get(self, number: int) -> Visit | None:
-        """Return a copy of the recorded use with this sequence number, or None if the number is 0 or too old."""
+        """Return a copy of log entry ``number``, which describes one request's use of consecutive blocks.
+
+        Entries are numbered from 1. The result is None for 0, and for an entry that newer ones have overwritten.
+        """
         if not self._has(number):
             return None
         *fields, num_missed = self._read(number)
@@ -93,7 +97,7 @@ class VisitLog:
 
 
 class VisitTable:
-    """Maps recent block keys to the sequence numbers of their latest uses. The native core has a table of its own."""
+    """Maps each recently used block key to the sequence number of its latest use. The C++ extension has its own table."""
 
     def __init__(self, max_keys: int) -> None:
         self._max_recent = max_keys // 2

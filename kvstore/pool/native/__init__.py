@@ -1,5 +1,5 @@
-"""A pool's blocks in the arrays of the native core, which have no Python object per block.
+"""Keeps a pool's block metadata in arrays of kvferry's C++ extension, which avoids a Python object per block.
 
-``table`` drives the core, and ``views`` presents its state through the classes that the rest of the sidecar reads. The *core* is
-kvferry's C++ extension. Read ``table.py`` first.
+Read ``table.py`` first, which calls the extension. ``views.py`` presents the arrays through the Python classes that the rest of
+the sidecar reads.
 """

@@ -215,7 +215,7 @@ class _JournalView(Journal):
 
 
 class QuotasView(Quotas):
-    """The tenants' block limits, ``most``, together with the usage that the native core counts."""
+    """Per-tenant block quotas whose usage is counted by the C++ extension. ``most`` maps each tenant to its limit."""
 
     def __init__(self, core: Table, most: Mapping[Namespace, int]) -> None:
         super().__init__(most)

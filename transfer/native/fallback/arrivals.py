@@ -63,7 +63,8 @@ class Arrivals:
         slot = command.op % _HISTORY_SIZE
         progress = self._batches.get(slot)
         if progress is not None and progress.op > command.op:
-            # The slice is a late duplicate from a batch that was acknowledged long ago, so acknowledge it without storing it.
+            # This is a late retransmission of part of a write that was acknowledged long ago. Acknowledge it again without
+            # storing it.
             return Status.OK
         if progress is None or progress.op != command.op:
             if progress is not None:
@@ -106,7 +107,10 @@ class Arrivals:
             self._free_bitmap(progress)
 
     def _find(self, command: Command) -> _BatchProgress | None:
-        """Return the progress of the command's batch, or None if a newer batch has replaced it in the bounded history."""
+        """Return the progress of the incoming batched write that ``command`` is part of, or None if it is unknown.
+
+        Only the most recent writes are remembered.
+        """
         progress = self._batches.get(command.op % _HISTORY_SIZE)
         return progress if progress is not None and (progress.op, progress.identity) == (command.op, _identity(command)) else None
 

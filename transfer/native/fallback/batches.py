@@ -92,7 +92,7 @@ class Batch:
         return not self.complete and self.failed is Status.OK and (self.next < self.slices or bool(self.again))
 
     def extents(self, number: int) -> tuple[Words, Words, Words]:
-        """Return the local offsets, remote offsets and lengths of slice ``number``."""
+        """Return the local offsets, remote offsets and lengths of the byte ranges in one part (slice) of this batch."""
         rows = slice(self._bounds[number], self._bounds[number + 1])
         return self._local[rows], self._remote[rows], self._lengths[rows]
 
@@ -108,7 +108,7 @@ class Job(NamedTuple):
 
 
 class Batches:
-    """The batch queue of one link. The ``told`` callback receives each batch as it completes."""
+    """Queues the batches of transfer operations on a connection to a peer, and calls ``told(batch)`` as each completes."""
 
     def __init__(self, told: Callable[[Batch], None]) -> None:
         self._on_complete = told
@@ -190,13 +190,20 @@ class Batches:
         self._complete_if_done(batch, now)
 
     def of(self, op: int, number: int) -> Batch:
-        """Return the batch whose wire ID is ``op``. Raises MalformedError if its slice ``number`` is not in flight."""
+        """Return the batch of reads or writes to which a peer's reply belongs.
+
+        A batch is sent in slices, and the reply names the batch's ID, ``op``, and the slice's ``number``. Raises MalformedError
+        if that slice is not in flight.
+        """
         if (op, number) not in self._in_flight:
             raise MalformedError(f"received a reply for slice {number} of batch {op}, which is not in flight")
         return self._by_op[op]
 
     def answer(self, op: int, number: int, status: Status, now: float) -> Batch:
-        """Record a slice's result and return its batch. Raises MalformedError if the slice is not in flight."""
+        """Record the peer's reply to part ``number`` of the batched read or write ``op``, and return that batch.
+
+        Raises MalformedError if that part is not in flight.
+        """
         batch = self.of(op, number)
         self._clear_in_flight(Job(batch, number))
         batch.answered += 1

@@ -30,7 +30,10 @@ def words(numbers: Offsets) -> Words:
 
 
 def hold(size: int, offsets: Words, lengths: Words) -> bool:
-    """Return whether all extents fit in ``size`` bytes. The check cannot overflow."""
+    """Return whether all byte ranges given by ``offsets`` and ``lengths`` lie within a buffer of ``size`` bytes.
+
+    The check is safe from integer overflow.
+    """
     if not len(offsets):
         return True
     if int(lengths.max()) > size:

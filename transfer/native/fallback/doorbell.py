@@ -39,7 +39,9 @@ _UINT64_MASK = (1 << 64) - 1
 
 
 def create_doorbell(capacity: int = DEFAULT_CAPACITY) -> tuple[int, int]:
-    """Create a ring for ``capacity`` announcements and return its memfd and eventfd, which the caller must close.
+    """Create the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
+
+    The ring holds ``capacity`` messages. Returns its memfd and eventfd, which the caller must close.
 
     Raises:
         ValueError: ``capacity`` is not a power of two up to 2**24.
@@ -60,7 +62,9 @@ def create_doorbell(capacity: int = DEFAULT_CAPACITY) -> tuple[int, int]:
 
 
 class Doorbell:
-    """One end of a single-producer, single-consumer announcement ring. The caller keeps ownership of both descriptors.
+    """One end of the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
+
+    The ring has a single producer and a single consumer. The caller must still close ``ring_fd`` and ``event_fd``.
 
     Raises:
         ValueError: ``ring_fd`` is not a sealed memfd that holds a ring of this version.
@@ -125,10 +129,12 @@ class Doorbell:
         return True
 
     def drain(self, seconds: float) -> bytes:
-        """Return pending announcements in order, 32 bytes each, waiting up to ``seconds`` if there are none.
+        """Consume and return the engine's notifications of ready KV pages, in order and 32 bytes each.
+
+        Wait up to ``seconds`` if there are none.
 
         Raises:
-            RuntimeError: The producer has corrupted the head position. The ring is then unusable.
+            RuntimeError: The engine has corrupted the write position of the shared ring buffer, which is then unusable.
         """
         taken = self._take()
         if taken:

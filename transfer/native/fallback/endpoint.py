@@ -80,10 +80,12 @@ class Endpoint:
             return True
 
     def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
-        """Allow peers that present ``window`` and ``epoch`` to write the given extents of ``region``.
+        """Open a write window, which lets peers write the byte ranges ``offsets`` and ``lengths`` of a memory region.
+
+        Each write must carry the window's ID (``window``) and generation number (``epoch``), so that stale writes are refused.
 
         Raises:
-            ValueError: The window is already open, the region is not registered, or an extent is out of bounds.
+            ValueError: The window is already open, the region is not registered, or a range is out of bounds.
         """
         starts = words(offsets)
         sizes = words(lengths)

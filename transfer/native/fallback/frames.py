@@ -1,10 +1,14 @@
-"""Encodes and decodes the wire format used after the handshake. ``frames.hpp`` defines the same format for the core.
+"""Encodes and decodes the wire format used after the handshake. ``frames.hpp`` defines the same format in C++.
 
-Over TCP, a WRITE is a command, ``count`` pairs of (target offset, length) and ``nbytes`` of payload, and its reply is an ACK.
-A READ is a command and its pairs. Its reply is DATA with the payload, or an empty DATA with an error status.
+Each request starts with a header, :class:`Command`, whose fields include ``count`` and ``nbytes``.
 
-Over shared memory, a ring entry is a command, whose first field holds the entry size, followed by ``count`` triples of
-(initiator offset, target offset, length). On both transports, a NOTE is a command followed by ``nbytes`` of data.
+Over TCP, a WRITE continues with ``count`` pairs of (target offset, length) and ``nbytes`` of payload, and its reply is an ACK. A
+READ continues with only the pairs. Its reply is DATA with the payload, or an empty DATA with an error status.
+
+Over shared memory, a request is an entry in a ring buffer. The header's first field holds the entry's size, and ``count`` triples
+of (initiator offset, target offset, length) follow the header.
+
+On both transports, a control message (NOTE) is a header followed by ``nbytes`` of data.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class MalformedError(Exception):
 
 
 class Kind(IntEnum):
-    """The type of a command."""
+    """The type of a request that one peer sends to another over TCP or shared memory."""
 
     WRITE = 1
     READ = 2

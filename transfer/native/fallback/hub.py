@@ -1,4 +1,7 @@
-"""An endpoint's epoll loop and the state that its links share: the lock, regions, windows and event queue."""
+"""The epoll loop of a pure-Python transfer endpoint, and the state that all its peer connections share.
+
+That state is a lock, an event queue, the registered memory regions, and the byte ranges that peers may write (windows).
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,7 @@ class Member(Protocol):
         """Handle an epoll event and return whether :meth:`work` should run. The event may be stale if ``fd`` was reused."""
 
     def work(self) -> bool:
-        """Do one bounded step of work and return whether more remains."""
+        """Do a short piece of this handler's pending work on the epoll thread, and return whether more remains."""
 
     def tick(self, now: float) -> float:
         """Run this handler's expired timers, and return the monotonic time by which the I/O thread must call it again."""
@@ -135,20 +138,23 @@ class Hub:
             self._epoll.unregister(fd)
 
     def busy(self, member: Member) -> None:
-        """Schedule ``member.work``, recompute the timers and wake the I/O thread."""
+        """Wake the I/O thread to run the pending work of the event handler ``member``, and to recheck all timers."""
         self._busy.add(member)
         self._due = 0.0
         os.eventfd_write(self._wake, 1)
 
     def look_again(self, member: Member) -> None:
-        """Schedule a call to the handler's ``work`` method without waking the I/O thread.
+        """Make the I/O thread call ``member.work()``, for a handler whose timer has left it with work to do.
 
-        Use this only from the handler's ``tick`` method, which already runs on that thread.
+        This does not wake the thread, so call it only from the timer callback ``member.tick()``, which already runs there.
         """
         self._busy.add(member)
 
     def stop(self) -> None:
-        """Stop the I/O thread and wait for it. The caller must not hold the lock, and no handler may join afterwards."""
+        """Stop the I/O thread and wait for it to exit.
+
+        The caller must not hold ``self.lock``, and must not add I/O handlers afterwards.
+        """
         with self.lock:
             self._closing = True
             os.eventfd_write(self._wake, 1)

@@ -224,7 +224,7 @@ class Link(ABC):
         """Send BYE if that is possible without blocking, then close the connection."""
 
     def _on_complete(self, batch: Batch) -> None:
-        """Wake the threads that are waiting for a batch to complete or for its region to become unused."""
+        """Wake the threads that wait for a batch of transfers to complete, or to deregister the memory region that it used."""
         if batch.local.closed:
             self._hub.users_changed.notify_all()
         self._changed.notify_all()

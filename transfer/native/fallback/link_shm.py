@@ -39,7 +39,10 @@ def _is_write(batch: Batch) -> bool:
 
 
 class ShmLink(Link):
-    """An outbound shared-memory link. Duplicates the descriptors, and raises ValueError or OSError if one is invalid."""
+    """An outgoing link to a peer on the same host, through shared memory.
+
+    It duplicates the file descriptors that it is given, and raises ValueError or OSError if one is invalid.
+    """
 
     def __init__(
         self, hub: Hub, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int, memories: Sequence[PeerMemory]
@@ -139,7 +142,7 @@ class ShmLink(Link):
             self._batches.answer(answer.op, answer.slice, answer.status, self._hub.now())
 
     def _submit_slices(self) -> None:
-        """Write as many slices to the ring as fit."""
+        """Put queued writes into the shared-memory ring, until it is full or the limit on bytes in flight is reached."""
         put = False
         try:
             while self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES and (job := self._batches.take(_is_write)) is not None:

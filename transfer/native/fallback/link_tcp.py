@@ -37,7 +37,7 @@ _MAX_DRAIN_READS = 64
 
 
 class _Stream:
-    """One TCP connection and its unacknowledged slices."""
+    """One TCP connection to a peer, and the read and write commands on it that still await a reply."""
 
     def __init__(self, link: TcpLink, sock: socket.socket) -> None:
         self._link = link

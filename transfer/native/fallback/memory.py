@@ -18,9 +18,10 @@ from kvferry.transfer.native.fallback.copying import Bytes, Words, copy_rows
 __all__ = ["PeerMemory", "Region", "Source", "SourceLostError", "open_sources", "region_views"]
 
 PeerMemory = tuple[int, int, int, int, int, bool]
-"""Describes a peer's region on this host as (kind, fd, pid, address, size, readable).
+"""Describes how to access a memory region of a peer on this host, as (kind, fd, pid, address, size, readable).
 
-Kind 0 is a sealed memfd to map, 1 is a file to read, and 2 is the memory of process ``pid`` at ``address``.
+With kind 0, ``fd`` is a sealed memfd to map. With kind 1, it is a file to read. With kind 2, the region is at ``address`` in
+process ``pid``. ``readable`` says whether the peer allows READ operations on the region.
 """
 
 _MAX_IOVECS = 512
@@ -58,7 +59,7 @@ class SourceLostError(Exception):
 
 
 class Source(Protocol):
-    """A read-only view of a peer's region."""
+    """A read-only view of memory that a peer process on this host has registered for transfers."""
 
     size: int
     readable: bool
@@ -70,7 +71,10 @@ class Source(Protocol):
 
 
 def open_sources(memories: Sequence[PeerMemory]) -> list[Source]:
-    """Open a peer's regions. Raises ValueError if a description is invalid, or OSError if a region cannot be mapped."""
+    """Open the memory regions of a peer process on this host, so that data can be copied from them.
+
+    Raises ValueError if an entry of ``memories`` is invalid, or OSError if a region cannot be mapped.
+    """
     sources: list[Source] = []
     try:
         for kind, fd, pid, address, size, readable in memories:

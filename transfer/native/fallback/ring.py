@@ -67,10 +67,12 @@ _WAKE_ON_ANY = 1  # A process that waits on the ring stores this value in the sh
 
 
 def create_ring(sq_bytes: int = 1 << 20, cq_entries: int = 4096) -> tuple[int, int, int]:
-    """Create a ring on the initiator's side. Raises ValueError if a size is out of range.
+    """Create the shared-memory submission and completion queues for transfers between two processes on one host.
+
+    The process that submits the transfers (the initiator) calls this. Raises ValueError if a queue size is out of range.
 
     Returns:
-        The memfd, the eventfd that wakes the target and the eventfd that wakes the initiator. The caller closes them.
+        The queues' memfd, the eventfd that wakes the peer and the eventfd that wakes the initiator. The caller closes them.
     """
     if not _are_valid_sizes(sq_bytes, cq_entries):
         raise ValueError("sq_bytes or cq_entries is out of range, or sq_bytes is not a multiple of 64")
@@ -92,7 +94,10 @@ def create_ring(sq_bytes: int = 1 << 20, cq_entries: int = 4096) -> tuple[int, i
 
 
 class Ring:
-    """A mapping of a ring segment. The caller keeps ownership of ``fd``. Raises ValueError if the segment is invalid."""
+    """Maps the shared-memory file ``fd`` that holds a link's submission and completion queues.
+
+    The caller keeps ownership of ``fd``. Raises ValueError unless it is a sealed memfd with a valid header.
+    """
 
     def __init__(self, fd: int) -> None:
         try:
@@ -153,7 +158,7 @@ class Ring:
         return self.load(_CANCELLED + op % OP_SLOTS * 8) == op
 
     def abandon(self) -> None:
-        """Make the target reject all writes that it has not yet accepted. Initiator only."""
+        """Make the receiving process reject all writes that it has not yet accepted. The sender calls this on disconnect."""
         self.store_flag(_ABANDONED, 1)
         self.fence()
 
@@ -162,7 +167,10 @@ class Ring:
         return self.load_flag(_ABANDONED) != 0
 
     def wait_for_commands(self) -> None:
-        """Request a wake-up for the next command. The target must check the queue again after this call."""
+        """Ask the ring's writer to wake the reader when it adds a command. This does not block.
+
+        The reader must check the queue again before it sleeps, because a command may have just arrived.
+        """
         self.store_flag(_SQ_WAITING, _WAKE_ON_ANY)
         self.fence()
 
@@ -172,20 +180,23 @@ class Ring:
         self.fence()
 
     def close_region(self, region: int) -> None:
-        """Forbid new reads of ``region``. Reads already counted in :attr:`readers` continue. Target only."""
+        """Stop the peer from starting new reads of the memory region ``region``. Reads in progress continue.
+
+        Only the process that owns the memory (the target) may call this.
+        """
         if region < MAX_SHARED_REGIONS:
             self.store(_CLOSED_REGIONS, self.load(_CLOSED_REGIONS) | 1 << region)
             self.fence()
 
     @property
     def readers(self) -> int:
-        """The number of reads of the target's memory in progress, as reported by the initiator."""
+        """The number of shared-memory reads that the connecting process (initiator) has in progress on its peer's memory."""
         return self.load_flag(_READERS)
 
     def begin_read(self, region: int) -> bool:
-        """Announce a read of ``region``. Return False if the target has closed it, in which case do not copy.
+        """Tell the peer that this process is about to read its memory ``region``, and return whether that is still allowed.
 
-        The initiator must call :meth:`end_read` afterwards in either case.
+        Call :meth:`end_read` afterwards, even if the result is False.
         """
         self.store_flag(_READERS, self.load_flag(_READERS) + 1)
         self.fence()
@@ -209,7 +220,7 @@ class CommandWriter:
         self._head = 0
 
     def put(self, command: Command, body: bytes) -> bool:
-        """Append a command, or return False if the ring is full. Raises MalformedError if the target's position is corrupt."""
+        """Append a command, or return False if the ring is full. Raises MalformedError if the peer's read position is corrupt."""
         size = -(-(COMMAND_BYTES + len(body)) // 8) * 8
         capacity = self._ring.sq_bytes
         used = (self._head - self._ring.load(_SQ_TAIL)) % _WORD
@@ -234,7 +245,7 @@ class CommandWriter:
 
 
 class CommandReader:
-    """The target's end of the submission queue."""
+    """Reads the commands that a peer process on this host submits through the shared-memory ring."""
 
     def __init__(self, ring: Ring) -> None:
         self._ring = ring

@@ -12,12 +12,13 @@ _SCRATCH = memoryview(bytearray(256 << 10))
 
 
 class Fill:
-    """A pending receive into a list of buffers.
+    """A pending socket read into a list of buffers.
 
     Attributes:
         wanted: Called before each system call. Once it returns False, the remaining bytes are discarded.
         diverted: Whether the remaining bytes are being discarded.
-        owner: The batch or region that owns the buffers, as passed to :meth:`StreamReader.divert`.
+        owner: The batch of transfers or the registered memory region that the buffers belong to. Pass it to
+            :meth:`StreamReader.divert` to stop further writes to them.
     """
 
     __slots__ = ("diverted", "first", "left", "owner", "views", "wanted")
@@ -85,13 +86,20 @@ class StreamReader:
         return True
 
     def divert(self, owner: object) -> None:
-        """Discard the rest of the incoming payload if it is being written to the buffers of ``owner``."""
+        """Stop receiving into the memory of ``owner``, a memory region that is being released or a batch that has ended.
+
+        If the current message's payload goes to that memory, the rest of it is read and discarded.
+        """
         if self._fill.left and self._fill.owner is owner:
             self._fill.divert()
 
 
 class Outgoing:
-    """A frame being sent. ``owner`` is the batch or region that owns its buffers."""
+    """A frame that is being sent on a TCP connection, directly from the buffers ``views``.
+
+    ``owner`` is the transfer batch or registered memory region to which the buffers belong. It identifies the frame whose unsent
+    bytes must be copied before that memory is reused.
+    """
 
     __slots__ = ("first", "owner", "views")
 

@@ -17,7 +17,9 @@ _PRUNE_AT = 256
 
 
 def columns(body: bytes | bytearray, command: Command, width: int) -> list[Words]:
-    """Parse the extents that follow ``command`` into ``width`` arrays, one per field. The last holds the lengths.
+    """Parse the table of byte ranges in a peer's command, and return one array per column.
+
+    ``body`` has one row of ``width`` uint64 values for each range. The last column is the range's length.
 
     Raises:
         MalformedError: ``body`` is too short, or the lengths do not add up to ``command.nbytes``.
@@ -26,7 +28,7 @@ def columns(body: bytes | bytearray, command: Command, width: int) -> list[Words
         raise MalformedError(f"a command body of {len(body)} bytes is too short for {command.count} extents")
     table = np.frombuffer(body, dtype=np.uint64, count=width * command.count).reshape(-1, width)
     lengths = table[:, -1]
-    # Checking the maximum first ensures that the sum cannot overflow.
+    # The lengths come from the peer. Check the largest one first, so that their 64-bit sum cannot overflow.
     if (len(lengths) and int(lengths.max()) > command.nbytes) or int(lengths.sum()) != command.nbytes:
         raise MalformedError(f"extent lengths do not add up to the declared {command.nbytes} bytes")
     return [np.ascontiguousarray(table[:, field]) for field in range(width)]
@@ -44,14 +46,14 @@ class ServedLink:
         self._prune_at = _PRUNE_AT
 
     def admit(self, command: Command, to: Words, lengths: Words) -> Window | Status:
-        """Check that one part (slice) of a peer's write, at the offsets ``to``, lies within the bytes that it may write.
+        """Check that a peer may write to the offsets ``to``, before one part of its batched write is stored.
 
         Returns:
-            The writable range (window) if the slice may be stored, in which case call :meth:`finish` afterwards. Otherwise the
-                status to reply with, which is OK for a duplicate.
+            The memory window that is open to the peer, if the data should be stored. Call :meth:`finish` after storing it.
+                Otherwise the status to reply with: an error, or OK if this part has already arrived.
 
         Raises:
-            MalformedError: The slice is inconsistent with its batch.
+            MalformedError: The part is inconsistent with the rest of its batch.
         """
         known = self.known(command)
         if known is not None:
@@ -65,9 +67,10 @@ class ServedLink:
         return window
 
     def known(self, command: Command) -> Status | None:
-        """Return the reply status for a part of a peer's write that need not be stored, or None if it must be stored.
+        """Check whether to skip one chunk of a peer's write, because it is a duplicate or the write has already failed.
 
-        It need not be if it is a duplicate or its batch has failed. Raises MalformedError if it is inconsistent with its batch.
+        Return the status to reply with if so, or None if the chunk must be stored. Raises MalformedError if the chunk is
+        inconsistent with the rest of the write.
         """
         return self._arrivals.begin(command)
 

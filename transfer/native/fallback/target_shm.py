@@ -36,7 +36,7 @@ def hung_up(sock: socket.socket) -> bool:
 
 
 class _InitiatorLostError(Exception):
-    """The initiator exited or abandoned the link, so the data just copied may be corrupt."""
+    """The peer that requested a shared-memory copy has exited or abandoned the link, so the copied data may be corrupt."""
 
 
 class ServedShm(ServedLink):
@@ -98,7 +98,7 @@ class ServedShm(ServedLink):
         return False
 
     def tick(self, now: float) -> float:
-        """Poll the ring periodically, to recover from a lost wake-up."""
+        """Recheck the shared-memory command queue in case a wake-up was lost, and return the time of the next check."""
         self.hub.look_again(self)
         return now + (_POLL_SECONDS if self._replies.has_room else _FULL_POLL_SECONDS)
 
@@ -126,7 +126,7 @@ class ServedShm(ServedLink):
 
     @property
     def is_read(self) -> bool:
-        """Whether the initiator reports a read of local memory in progress."""
+        """Whether the peer on this shared-memory link reports that it is currently reading this process's memory."""
         return not self.ended and self.ring.readers > 0
 
     def _close(self) -> None:

@@ -68,7 +68,11 @@ class _Stream:
             self._link.hub.change(self.sock.fileno(), mask)
 
     def release(self, region: Region) -> None:
-        """Stop accessing ``region``: discard incoming payload for it, and finish a partly sent reply from a copy."""
+        """Make this TCP stream stop accessing the registered buffer ``region``, even in the middle of a message.
+
+        Data that is still arriving for the buffer is discarded. Data that is being sent from it is copied, and sent from the
+        copy.
+        """
         self._writer.detach(region)
         self._reader.divert(region)
 

@@ -74,12 +74,18 @@ class Windows:
         del self._open[window]
 
     def epoch(self, window: int) -> int | None:
-        """Return the generation number that a peer needs to write the byte ranges ``window``, or None if they are closed."""
+        """Return the generation number that a peer's writes to a window must carry, or None if the window is closed.
+
+        A window is a set of byte ranges that peers may write, and ``window`` is its ID.
+        """
         found = self._open.get(window)
         return None if found is None else found.epoch
 
     def find(self, window: int, epoch: int, region: int) -> Window | Status:
-        """Return the window that a write addresses, or the status with which to reject the write."""
+        """Look up the write window, the memory that a peer is allowed to write, that an incoming write names.
+
+        Return an error status instead if that window is stale, or its memory region is deregistered or is not ``region``.
+        """
         found = self._open.get(window)
         if found is None or found.epoch != epoch:
             return Status.STALE_WINDOW
@@ -88,5 +94,5 @@ class Windows:
         return found if found.region.number == region else Status.OUTSIDE_WINDOW
 
     def is_open(self, window: int, entry: Window) -> bool:
-        """Return whether ``entry``, an earlier result of :meth:`find`, is still writable."""
+        """Return whether peers may still write to the byte ranges ``entry``, which :meth:`find` returned for ``window``."""
         return self._open.get(window) is entry and not entry.region.closed

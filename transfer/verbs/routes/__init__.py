@@ -1,8 +1,8 @@
-"""Finds out which local (port, GID) pairs reach which of a peer's.
+"""Finds out which local RDMA ports can reach which ports of a peer.
 
-``table`` remembers the outcomes and decides what to test. ``survey`` tests many routes at once, and ``search`` runs the surveys
-of one peer in the background. ``peers`` shares the tables among pools.
+A *route* joins a local (port, GID) pair to one of the peer's. A *trial* tests one route with an RDMA write, and a *survey* is a
+handshake with the peer that runs many trials. A route is *proven* if the latest trial or real connection over it worked.
 
-Read ``table`` first. A *route* joins a local (port, GID) pair to one of the peer's. A *trial* tests one route with an RDMA write,
-and a *survey* is a handshake that runs many trials. A route is *proven* if its latest test or rail worked.
+Read ``table`` first: it remembers the results and decides what to test. ``survey`` runs one survey, and ``search`` runs a peer's
+surveys in the background. ``peers`` shares the results among the sidecar's KV pools.
 """

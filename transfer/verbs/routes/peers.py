@@ -18,15 +18,17 @@ _MAX_POOLS = 64
 
 @dataclass(eq=False)
 class KnownPeer:
-    """What is known about the RDMA addresses of one peer sidecar and the routes to it. ``lock`` guards all of it.
+    """A peer sidecar's RDMA addresses, and the test results of the routes (pairs of local and remote addresses) to it.
+
+    ``lock`` guards all fields.
 
     Attributes:
-        addresses: The ports and GIDs that any of the peer's pools has reported most recently, at the time ``listed_at``.
-        num_changes: How often the reported addresses have changed. Local pools use it to notice that their copy is stale.
-        without_surveys: The peer's pools that run an earlier kvferry release, which cannot test routes.
+        addresses: The ports and GIDs that the peer last reported, at the time ``listed_at``.
+        num_changes: How often ``addresses`` has changed, so that a caller can tell that its own copy is stale.
+        without_surveys: The peer's pools that cannot test routes, because they run an earlier kvferry release.
         max_trials: The most routes to test in one handshake. It shrinks while the peer is too slow to respond.
-        idle_state: The state of the addresses and test results at the last check that found no route due for a test.
-        idle_until: That check is skipped until this time, unless the state differs from ``idle_state``.
+        idle_state: A snapshot of the addresses and test results from the last time that no route needed a test.
+        idle_until: No route needs a test before this time, as long as ``idle_state`` is still accurate.
     """
 
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -41,7 +43,7 @@ class KnownPeer:
 
 
 class KnownPeers:
-    """The RDMA route knowledge for the most recently used peer sidecars, keyed by their host and TCP address. Thread-safe."""
+    """A thread-safe LRU cache of each peer sidecar's RDMA addresses, and of which local ports can reach them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -57,7 +59,7 @@ class KnownPeers:
         return peer
 
     def forget_failures(self, port: str) -> None:
-        """Forget the failed routes from a local port to every peer, because the port has changed."""
+        """Forget which RDMA connections from the local ``port`` have failed, for all peers. Call this when its state changes."""
         with self._lock:
             peers = list(self._peers.values())
         for peer in peers:

@@ -36,7 +36,7 @@ _STEP_SECONDS = 1.0
 _MIN_TRIALS = 16
 _RELIST_SECONDS = 10.0
 _URGENT_RELIST_SECONDS = 4.0
-"""How often to ask for the peer's addresses while no route works."""
+"""How often to fetch a peer's RDMA addresses again while none of them is reachable from any local port."""
 _PERSIST_SECONDS = 60.0
 """While no RDMA route to a peer works, background tests continue for this long after a link last asked for a route."""
 _MIN_CONCLUSIVE_FAILURES = 3
@@ -164,8 +164,8 @@ class RouteSearch:
             # port.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
-        # The handshake asks the peer to avoid its addresses in `failed`. If that list touches all of its ports, omit the
-        # addresses that have worked before, so that the peer still has some to choose from.
+        # The handshake asks the peer to avoid its RDMA addresses to which connections have failed. If every port of the peer has
+        # such an address, exclude only those that have never worked, so that the peer still has some to choose from.
         if {each.port for each in failed} == {each.port for each in outcomes}:
             failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
@@ -176,15 +176,18 @@ class RouteSearch:
         )
 
     def record_addresses(self, addresses: tuple[PortAddress, ...] | None) -> None:
-        """Record the peer's RDMA addresses from a WELCOME frame. Earlier releases, which cannot test routes, send none."""
+        """Record the RDMA addresses that the peer listed in its handshake reply.
+
+        ``addresses`` is None if the peer runs an earlier kvferry release, which does not support RDMA reachability tests.
+        """
         peer = self._peer
         with self._lock:
             if addresses is None:
                 if self._target not in peer.without_surveys:
                     peer.without_surveys.append(self._target)
                 return
-            # Only versions that support route tests send an address list, so undo any earlier conclusion that this peer lacks
-            # them.
+            # The peer has sent its RDMA addresses, which only kvferry versions that support connectivity tests do. So stop
+            # treating it as too old for those tests.
             if self._target in peer.without_surveys:
                 peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()
@@ -222,7 +225,10 @@ class RouteSearch:
         self.advance()
 
     def has_route(self) -> bool:
-        """Return whether to try RDMA now: a route probably works, or the peer cannot test routes and a retry is due."""
+        """Return whether to try an RDMA connection to the peer now, because some network path to it probably works.
+
+        If the peer does not support testing paths in advance, return whether another connection attempt is due.
+        """
         now = self._clock.now()
         with self._lock:
             if self._target in self._peer.without_surveys:
@@ -241,10 +247,10 @@ class RouteSearch:
             return addresses is not None and all(each.port != destination.port for each in addresses)
 
     def is_hopeless(self) -> bool:
-        """Return whether the continuing route tests have so far shown that no RDMA route to the peer works."""
+        """Return whether the peer seems unreachable over RDMA, according to the background connection tests so far."""
         with self._lock:
-            # All KV pools of this process share their route test results. If this pool has not fetched the peer's addresses yet,
-            # use the other pools' results, provided that they are recent.
+            # All KV pools of this process share the results of their RDMA reachability tests. If this pool has not fetched the
+            # peer's RDMA addresses yet, rely on the other pools' results, provided that they are recent.
             if self._addresses is None:
                 is_current = self._get_addresses() is not None and self._clock.now() < self._peer.listed_at + _RELIST_SECONDS
                 is_current &= self._table.is_searching and not self._is_probe
@@ -296,8 +302,8 @@ class RouteSearch:
         self._wanted_until = -math.inf
 
     def _rank_source(self, source: Source) -> tuple[bool, bool, float]:
-        # Prefer a local GID that has connected to this peer before. If the peer supports background route tests, those find the
-        # other working GIDs, so real connection attempts need not try each in turn.
+        # Prefer a local GID that has connected to this peer before. If the peer accepts test connections in the background
+        # (has_surveys), those find the other working GIDs, so real connections need not try each in turn.
         attempts = self._table.get_attempts(PortGid(str(source.port), source.gid.raw))
         if self.has_surveys:
             return not source.is_proven, not attempts.has_worked, 0.0
@@ -343,7 +349,10 @@ class RouteSearch:
         return self._num_changes != self._peer.num_changes or now >= self._peer.listed_at + interval
 
     def _schedule(self, delay: float) -> None:
-        """Queue a round of route tests. Rounds toward one sidecar run one at a time, so that no pool repeats another's tests."""
+        """Queue a round of tests of which local and remote RDMA ports can connect, to start after ``delay`` seconds.
+
+        This sidecar's block pools share the results. Rounds for the same peer run one at a time, so that no test is duplicated.
+        """
         if self._adapters and self._target not in self._peer.without_surveys:
             self._job = SURVEYS.submit(self._peer, self._step, is_urgent=False, delay=delay)
 
@@ -376,7 +385,10 @@ class RouteSearch:
         return any(self._table.get_outcome(*route).tested_at == -math.inf for route in planned)
 
     def _survey(self) -> bool:
-        """Fetch the peer's addresses and test the routes that are due. Return whether there may be more to do at once."""
+        """Fetch the peer's RDMA addresses, and test the pairs of local and peer address (routes) that are due for a test.
+
+        Return whether more tests may be due right away.
+        """
         now = self._clock.now()
         with self._lock:
             routes = []

@@ -42,7 +42,10 @@ class _End(NamedTuple):
 
 
 class _Ends:
-    """One side's resources for testing routes: its queue pairs, and the test page's registration on each device."""
+    """One host's resources for testing which pairs of local and remote RDMA addresses can reach each other.
+
+    They are its queue pairs, and a small buffer for test writes that is registered with each device.
+    """
 
     def __init__(self, adapters: Adapters, *, is_target: bool) -> None:
         self._adapters = adapters
@@ -87,10 +90,10 @@ class Survey:
                 self.requests.append(TrialRequest(end.queue.address(end.way.gid), destination))
 
     def finish(self, targets: Sequence[TrialTarget | str]) -> dict[Route, str]:
-        """Make a test write on each route for which the peer has returned a queue pair in ``targets``.
+        """Test each route, which is a pair of a local and a remote RDMA address, by writing to the peer over it.
 
-        Return a mapping from each route to why it failed, or to "" if it works. A busy peer handles only the first routes of a
-        request, and the others are missing from the result.
+        ``targets`` has the peer's reply for each route: where to write, or an error message. Returns why each route failed, or ""
+        if it works. A busy peer replies for only the first routes, and the others are left out of the result.
         """
         results = dict(self._failures)
         writes = {}
@@ -121,7 +124,10 @@ class ServedSurvey:
             self.requests.append(request)
 
     def connect(self) -> tuple[TrialTarget | str, ...]:
-        """Connect a queue pair for each route to test. Return, for each, where the peer should write or why connecting failed."""
+        """Connect a queue pair for each pair of RDMA addresses that the peer wants to test.
+
+        Return, for each, the destination of the peer's test write, or why connecting failed.
+        """
         jobs = [partial(_accept, self._ends.open(request.destination), request) for request in self.requests]
         return tuple(_run_all(jobs))
 

@@ -21,9 +21,12 @@ _MAX_RETEST_SECONDS = 6.0
 _RECHECK_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _LIKELY_SHARE = 1 / 4
-"""The share of each round of route tests that goes to the likeliest routes. The rest goes to those that have waited longest."""
-# The shortest pause between RDMA connection attempts to a peer whose kvferry version does not support background route tests.
-# Each failing attempt blocks one of the peer's handshake threads and logs a warning there.
+"""The fraction of each round of RDMA connection tests that is reserved for the routes most likely to work.
+
+The rest goes to the routes that were tested longest ago.
+"""
+# The shortest pause between RDMA connection attempts to a peer whose kvferry version is too old for background connectivity
+# tests. Each failing attempt blocks one of the peer's handshake threads and logs a warning there.
 _MIN_REDIAL_SECONDS = 4.0
 _MAX_REDIAL_SECONDS = 120.0
 _MAX_KNOWN_REDIAL_SECONDS = 15.0
@@ -49,12 +52,15 @@ _UNTESTED = Outcome()
 
 
 class RouteTable:
-    """The test results of the RDMA routes to one peer sidecar, which all local pools share. The caller serializes access.
+    """Records which RDMA routes to one peer sidecar work. A route is a local port and GID paired with one of the peer's.
+
+    All local pools share the table, and the caller serializes access.
 
     Attributes:
         version: Increases with every change, so that readers know when their cached results are stale.
-        is_searching: Whether routes are tested systematically, which starts once a connection fails or the peer's ports change.
-        requested: The routes for which a link has requested a test. They are tested even if ``is_searching`` is False.
+        is_searching: Whether each port that lacks a working route has all its routes tested. This starts once a connection fails
+            or the peer's ports change.
+        requested: The routes to test even if ``is_searching`` is False, because a link to the peer has requested that.
     """
 
     def __init__(self) -> None:
@@ -62,7 +68,8 @@ class RouteTable:
         self.is_searching = False
         self.requested: set[Route] = set()
         self._routes: dict[PortGid, dict[PortGid, Outcome]] = {}
-        # Maps each local port and GID to the outcome of links' attempts to connect from it, as opposed to background route tests.
+        # The outcome of the attempts to open a data connection to the peer from each local (port, GID) pair. Background
+        # connectivity tests are not counted here.
         self._attempts: dict[PortGid, Outcome] = {}
         self._stale_before = -math.inf
 
@@ -96,7 +103,10 @@ class RouteTable:
             self._record_success(*route, now)
 
     def request_test(self, route: Route, now: float) -> None:
-        """Schedule a test write on an RDMA route, unless its latest result is a success within the last _RECHECK_SECONDS."""
+        """Schedule a test RDMA write between the local and remote port that ``route`` names.
+
+        Do nothing if the route's latest result is a success within the last _RECHECK_SECONDS.
+        """
         outcome = self.get_outcome(*route)
         if route not in self.requested and (outcome.num_failures or now >= outcome.tested_at + _RECHECK_SECONDS):
             self.version += 1
@@ -109,7 +119,7 @@ class RouteTable:
         self._stale_before = now
 
     def forget_failures(self, port: str) -> None:
-        """Forget the failed routes from a local port, because the port has changed."""
+        """Forget which RDMA routes from the local ``port`` have failed, because a change in its state may have fixed them."""
         self.version += 1
         for source in {*self._routes, *self._attempts}:
             if source.port == port:
@@ -136,14 +146,18 @@ class RouteTable:
     def is_redial_due(self, source: PortGid, now: float) -> bool:
         """Return whether the backoff after failed RDMA connections from the local port and GID ``source`` has expired.
 
-        This is used for peers without background route tests, where only a new connection can show that a route has recovered.
+        This is used for peers that are not probed in the background, where only reconnecting can show that the network has
+        recovered.
         """
         attempts = self.get_attempts(source)
         limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
         return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
 
     def plan_survey(self, routes: Sequence[Route], now: float, max_trials: int = MAX_TRIALS) -> list[Route]:
-        """Return up to ``max_trials`` routes that are due for a test. ``routes`` has all candidates, likeliest to work first."""
+        """Return up to ``max_trials`` routes (pairs of a local and a remote RDMA address) that are due for a connection test.
+
+        ``routes`` lists all candidates, with the likeliest to work first.
+        """
         self.requested.intersection_update(routes)
         if not self.is_searching:
             return [route for route in routes if route in self.requested][:max_trials]

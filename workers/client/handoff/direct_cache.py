@@ -1,4 +1,4 @@
-"""Opens and closes the direct device paths of a client's cache, without blocking the event loop."""
+"""Sets up and closes GPU-to-GPU transports (RDMA or NIXL) for a client's KV cache, without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] |
 async def open_paths(
     setting: DevicePath, pages: Sequence[DevicePages], layout: Layout, views: Mapping[int, View] | None = None
 ) -> DirectPaths:
-    """Open the device-to-device paths (RDMA, NIXL) of a cache, with a new ``Copier`` for host-device copies.
+    """Set up GPU-to-GPU transfers (RDMA, NIXL) for the KV cache in ``pages``, as well as copies to and from host memory.
 
-    Raises ConfigError if ``setting`` requires a path that cannot serve the cache.
+    Raises ConfigError if ``setting`` requires a transport that does not work with this cache.
     """
     copier = Copier(open_device(pages[0]))
     opened = list[DirectPaths]()
@@ -81,7 +81,8 @@ async def close_paths(paths: DirectPaths) -> None:
     """
     try:
         closing = asyncio.get_running_loop().run_in_executor(None, paths.close)
-    except RuntimeError:  # No thread can start while the interpreter exits, so close the paths on this one.
+    except RuntimeError:
+        # No new thread can start while the interpreter exits, so close the RDMA and NIXL transports on the current thread.
         paths.close()
     else:
         await await_or_stop(closing)

@@ -1,14 +1,14 @@
-"""Divides the receive of several cache groups into batches, and checks the block counts that its senders report. Pure (no I/O).
+"""Plans a receiver's requests for several KV cache groups, and checks the senders' block counts. Pure (no I/O).
 
-The receiver requests KV in rounds. Each early round takes the blocks of the first group that the senders have written since the
-previous round, and the last round takes all that is left.
+The receiver requests KV in rounds. Early rounds cover only the first cache group, and take the blocks that the senders have
+written since the previous round. The last round takes all that is left.
 
-A sender counts each request as ``1 / num_segments`` of the hand-off, and ends the hand-off when these fractions add up to 1. The
-number of rounds is not known in advance, so early round ``n`` (from 1) counts as ``1 / (n (n + 1))``. That leaves exactly
-``1 / n`` if round ``n`` is the last.
+A sender must know when the hand-off is complete. So each request states its share as ``1 / num_segments``, and the sender
+finishes when the shares add up to 1. The number of rounds is not known in advance, so early round ``n`` states ``1 / (n (n +
+1))``: 1/2, 1/6, 1/12 and so on. That leaves exactly ``1 / n`` if round ``n`` is the last.
 
-Device-to-device transfers run before the rounds and do not count towards that sum. If they leave nothing to request from a
-sender, it gets a FINISH request, which ends its hand-off.
+GPU-to-GPU transfers run before the rounds and have no share. If they leave nothing to request from a sender, a FINISH request
+ends its hand-off.
 """
 
 from __future__ import annotations
@@ -43,13 +43,16 @@ def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
 
 
 class GroupCredits(PartlyDirectCredits):
-    """Divides the receive of a cache with several groups into batches (credits) that fit into ``max_slots`` staging slots.
+    """Splits an incoming hand-off of several KV cache groups into batches, called credits, to request from the senders.
 
-    ``tables`` has each cache group's destination block IDs, and ``sources`` are the sending ranks. ``ranks`` has the
-    tensor-parallel position of each source.
+    Args:
+        tables: The destination block IDs of each cache group.
+        sources: The sending ranks.
+        ranks: The tensor-parallel position of each sending rank.
+        max_slots: How many slots of host staging memory one batch may use.
 
     Raises:
-        LayoutMismatchError: The sources lack some of this rank's shards.
+        LayoutMismatchError: The senders lack some of the KV shards that this rank needs.
         InvalidRequestError: There is nothing to receive.
     """
 
@@ -63,11 +66,14 @@ class GroupCredits(PartlyDirectCredits):
         self._shares = cache.assign(ranks)
         self._has_direct = False
         self._max_slots = max_slots
-        # KV is requested in rounds, as the senders write it. This is the next round's number, or 0 once all are planned.
+        # The receiver requests KV in rounds, each for the blocks that the senders have written since the previous one. This is
+        # the next round's number, counted from 1, or 0 if no round is left to plan.
         self._round = 1
-        self._num_planned = 0  # Requests to the senders have been planned for this many leading blocks of the first cache group.
-        # The batches to request next, each as (sender index, requests). A batch may include requests that tell other senders that
-        # their KV is not needed.
+        # The first KV cache group is requested incrementally, as the senders write it. This counts its blocks for which requests
+        # have been built so far.
+        self._num_planned = 0
+        # The queue of KV fetches that are planned but not started. Each is (index of the rank to fetch from, requests to send).
+        # The requests may also tell other ranks that their KV is not needed.
         self._turns: deque[tuple[int, Sources]] = deque()
         self._metadata: dict[int, bytes] = {}
         if not self._has_blocks():
@@ -78,10 +84,10 @@ class GroupCredits(PartlyDirectCredits):
         return not (self._round or self._turns)
 
     def list_whole(self) -> list[Credit]:
-        """Return one batch for each set of cache arrays that can be transferred device to device.
+        """Plan the GPU-to-GPU part of a KV load, and return one batch of requests for each set of KV tensors that allows it.
 
-        Serving these batches does not end the hand-off on the sending ranks, because this rank may still request the remaining
-        arrays through host memory. Those later requests, or a FINISH request, let the senders free their KV.
+        The senders keep their KV after serving these batches, because this rank may still fetch the other tensors through host
+        memory. They free it after that fetch, or when this rank reports that it has finished.
         """
         whole = []
         sources = self._sources
@@ -122,9 +128,10 @@ class GroupCredits(PartlyDirectCredits):
         return Credit(packed.build_copies, packed.num_slots, requests, on_metadata=on_metadata)
 
     def read_metadata(self) -> bytes:
-        """Return the first non-empty metadata among the sources, without the block counts that precede it.
+        """Return the metadata that the sending ranks attached to the KV. If several did, return that of the first.
 
-        Raises LayoutMismatchError if a source's block counts differ from this rank's.
+        Each sender prefixes its metadata with its number of blocks in each KV cache group. This removes that header, and raises
+        LayoutMismatchError if the numbers differ from this rank's.
         """
         header = struct.Struct(f"<{len(self._tables)}I")
         if min(map(len, self._metadata.values()), default=0) < header.size:
@@ -147,24 +154,24 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # A sender normally detects the end of a hand-off by counting the blocks that it has sent. That cannot work here, because
-        # these requests are for slices of arrays. Declaring all blocks as already cached makes the sender count requests instead,
-        # each as 1 / num_segments of the hand-off. It also makes the sender attach the hand-off's metadata to its reply.
+        # A sender normally knows that a hand-off is complete once it has sent every block. These requests ask for slices of KV
+        # arrays instead of blocks, so the sender must count requests instead. Declaring all blocks as already cached makes it do
+        # so, and also makes it attach the hand-off's metadata to its reply.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
             self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
-        # These senders hold arrays of the first cache group, the only group that is requested incrementally while it is being
-        # written. All other senders are asked only once, at the end.
+        # Find the senders that have part of the first KV cache group. Only that group is fetched while it is still being written,
+        # so these senders are asked repeatedly. The others are asked once, at the end.
         page_sources = {share.source for share in self._shares if not share.group}
         # Queue the batches round-robin over the sending ranks, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            # This rank's sidecar considers the hand-off finished once it has forwarded the request numbered num_segments - 1. So
-            # number the final requests to each sender such that the very last one gets that number.
+            # This rank's sidecar considers a hand-off finished once it has forwarded request number num_segments - 1. Fewer
+            # requests than num_segments may be sent, so shift the numbers to make the last request to each sender get that one.
             number = index + (num_segments - len(own)) * is_last
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))

@@ -1,11 +1,11 @@
-"""Describes a cache whose arrays differ in shape or in their block tables, and packs it into staging slots for hand-offs.
+"""Describes a KV cache whose arrays differ in shape or block table, and packs it into staging buffers for hand-offs.
 
-A receiver requests data as ``Piece`` messages, each a slice of one array. ``Piece.layer`` is the array's index, counted across
-all cache groups. A piece counts whole blocks if its ``num_shards`` is 0. Otherwise it counts rows, where a row is the data at one
-index of the axes before the tensor-parallel axis.
+Arrays that share a block table form a *cache group*. A receiver requests a slice of one array with a ``Piece`` message, whose
+``layer`` field is the array's index across all groups. If the message's ``num_shards`` is 0, the slice is measured in blocks.
+Otherwise it is measured in rows, which result from flattening all axes before the one that tensor parallelism splits.
 
-Both sides number a group's blocks so that its block table ends at ``MAX_BLOCKS``. A receiver's short sliding-window table thus
-lines up with the end of the sender's longer table.
+With a sliding window, the receiver's block table may cover only the end of the sender's. To line the two up, both sides number
+their blocks so that the table ends at the same fixed position, ``MAX_BLOCKS``.
 """
 
 from __future__ import annotations
@@ -75,9 +75,10 @@ class CacheGroup:
 
 
 class GroupRank(NamedTuple):
-    """The tensor-parallel position of a rank, and which of the model's cache arrays it lacks.
+    """The tensor-parallel position of a rank, and which of the model's KV cache tensors it lacks.
 
-    Bit ``i`` of ``missing`` is set if array ``i`` belongs to another pipeline stage.
+    The tensors are numbered across all cache groups. Bit ``i`` of ``missing`` is set if tensor ``i`` belongs to another pipeline
+    stage.
     """
 
     tp_rank: int
@@ -92,9 +93,10 @@ class GroupRank(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The data of one cache ``array`` that this rank receives from one sender.
+    """The portion of one KV cache array that this rank receives from one sending rank.
 
-    ``shards`` is a range of tensor-parallel shards, such as KV heads. If it is empty, the sender's pages are copied whole.
+    ``shards`` selects the KV heads, or other units of tensor parallelism, to receive. An empty range means that the sender's
+    pages are copied whole.
     """
 
     group: int
@@ -105,9 +107,10 @@ class Share(NamedTuple):
 
 
 class _Array(NamedTuple):
-    """One array of a cache group, as bytes ``[blocks, page_bytes]``.
+    """One tensor of a KV cache group, viewed as bytes with the shape ``[blocks, page_bytes]``.
 
-    A page has ``num_rows`` rows, and each row consists of ``parts`` that are sharded separately.
+    Each page is divided into ``num_rows`` equal rows. ``parts`` lists the sections of a row, each of which is sharded separately
+    across the tensor-parallel ranks.
     """
 
     group: int
@@ -123,17 +126,18 @@ class _Array(NamedTuple):
 
 
 class GroupedCache:
-    """One rank's validated cache groups, which are sets of arrays that share a block table.
+    """One rank's KV cache, made up of cache groups. A cache group is a set of arrays that share a block table.
 
     The constructor raises InvalidRequestError if ``groups`` are invalid.
 
     Attributes:
-        layout: The layout of the host staging pool, with a block count of 0. Its slots are plain bytes, and have the same size at
-            every tensor-parallel size.
-        fingerprint: The spec's fingerprint, with a digest of the arrays' shapes in the whole model.
+        layout: The layout of the host buffers (slots) in which KV is staged for transfer, with the block count left at 0. A slot
+            holds plain bytes, and has the same size at every tensor-parallel size.
+        fingerprint: The model identity that peers compare before they exchange KV. It includes a digest of the arrays' unsharded
+            shapes.
         num_blocks: The number of staging slots that the whole cache would fill.
-        views: For each array, the ID of its *view*, a set of arrays that RDMA or NIXL transfers together. Arrays share a view if
-            they have the same group, rows per page and model-wide shard counts.
+        views: For each array, the ID of its *view*, a set of arrays that RDMA or NIXL transfers together. A view's arrays are in
+            the same group, and are paged and sharded alike.
     """
 
     def __init__(self, spec: KVSpec, groups: Sequence[CacheGroup]) -> None:
@@ -176,7 +180,10 @@ class GroupedCache:
         return check_blocks(blocks, self._limits[0], distinct=distinct)
 
     def check_others(self, others: Sequence[Integers]) -> list[Indices]:
-        """Return a validated copy of the block IDs of each group after the first. Raises InvalidRequestError."""
+        """Validate and copy a hand-off's ``other_blocks``, which has the block IDs of each KV cache group but the first.
+
+        Raises InvalidRequestError if they are invalid.
+        """
         if not isinstance(others, list | tuple) or len(others) != len(self._limits) - 1:
             what = f"other_blocks must be a list with the blocks of each of the {len(self._limits) - 1} further groups"
             raise InvalidRequestError(what, field="other_blocks")
@@ -204,10 +211,10 @@ class GroupedCache:
     def plan(
         self, shares: Sequence[Share], tables: Sequence[Indices], span: range, max_slots: int, *, has_others: bool
     ) -> dict[int, list[tuple[Piece, ...]]]:
-        """Return the slices of KV to request from each sender, in batches of at most ``max_slots`` staging slots.
+        """Return the slices of KV to request from each sender, in batches that fit in ``max_slots`` staging buffer slots.
 
-        The slices cover the positions ``span`` of the first cache group's block table. If ``has_others`` is true, they also cover
-        all blocks of the other groups.
+        Each KV cache group has a block table in ``tables``. For the first group, only the blocks at the indices ``span`` are
+        requested. The other groups are requested in full if ``has_others`` is true, and otherwise not at all.
         """
         pieces: dict[int, list[SizedPiece]] = {}
         for _, index, source, part, shards in shares:
@@ -224,10 +231,10 @@ class GroupedCache:
         }
 
     def describe_views(self) -> dict[int, View]:
-        """Describe each set of equally sharded arrays of a cache group as one plain KV cache, which RDMA or NIXL can address.
+        """Describe this cache as several ordinary KV caches (views) that RDMA or NIXL can transfer, keyed by view ID.
 
-        Each array becomes a layer. Raises ConfigError if the arrays that this rank holds are not a consecutive range of their
-        set.
+        A view's layers are arrays that share a block table and are sharded alike. Raises ConfigError if the layers that this rank
+        holds of a view are not consecutive.
         """
         arrays: dict[int, list[_Array]] = {}
         for number, array in zip(self.views, self._arrays, strict=True):
@@ -235,18 +242,20 @@ class GroupedCache:
         return {number: _describe_view(own, self.rank) for number, own in arrays.items() if any(len(each.pages) for each in own)}
 
     def is_direct(self, share: Share) -> bool:
-        """Return whether the slice of a cache array in ``share`` can move device to device, without host staging.
+        """Return whether ``share``, a slice of a cache array, can be sent from GPU to GPU without staging in host memory.
 
-        Whole pages always can. A subset of a page's shards cannot if the page has several separately sharded sections.
+        Only one case needs staging: the slice has just some of a page's tensor-parallel shards, and the page concatenates several
+        tensors that are sharded separately.
         """
         return not share.shards or len(self._arrays[share.array].parts) == 1
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[Indices], num_written: int = MAX_BLOCKS) -> Packed:
-        """Locate the requested slices of KV in the blocks of ``tables``, and assign them staging slots.
+        """Plan where each requested slice of KV (``pieces``) is in this rank's cache, and where it goes in the staging buffer.
+
+        ``tables`` has the block table of each KV cache group. In the first table, only the first ``num_written`` blocks contain
+        KV so far and may be requested.
 
         Raises LayoutMismatchError unless this rank has all the slices.
-
-        In the first cache group's table, only the first ``num_written`` blocks have been written and may be requested.
         """
         sized = list(map(self._measure, pieces))
         rows = [self._find_rows(piece, tables, num_written) for piece in pieces]
@@ -324,10 +333,10 @@ def _describe(described: CacheArray, group: int, name: str, rank: GroupRank) -> 
 
 
 def _describe_view(arrays: Sequence[_Array], rank: GroupRank) -> View:
-    """Describe cache arrays as a plain KV cache, which RDMA or NIXL can address.
+    """Describe arbitrary cache arrays as an ordinary KV cache, so that the RDMA and NIXL paths can transfer them.
 
-    Each array becomes a layer, each row of a page a token, and each tensor-parallel shard a head. A page with several separately
-    sharded sections is treated as a single head. The model-wide head count is then the number of ranks whose pages differ.
+    Each array is presented as a layer, each row of a page as a token, and each tensor-parallel shard as a head. If a page has
+    several sections that are sharded separately, each rank's whole page is presented as one head instead.
     """
     held = [index for index, each in enumerate(arrays) if len(each.pages)]
     first = arrays[0]
@@ -369,10 +378,10 @@ def _view_bytes(rows: Array) -> DevicePages:
 
 
 def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
-    """Choose the layout of the host staging pool through which a cache with several groups is handed off.
+    """Choose the layout of the host staging pool through which a KV cache with several cache groups is handed off.
 
-    A slot's size is a multiple of the largest unsharded page of any array. If possible, it exceeds neither _SLOT_BYTES nor the
-    size of one block across all arrays of the first cache group.
+    Any tensor's page must fit into a staging slot, so the slot size is a multiple of the largest unsharded page. If possible, a
+    slot is no larger than _SLOT_BYTES, and no larger than one block of the first cache group.
     """
     largest = max(each.whole_bytes for each in arrays)
     wanted = min(_SLOT_BYTES, sum(each.whole_bytes for each in arrays if not each.group))
@@ -382,9 +391,10 @@ def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
 
 
 def _assign_shards(parts: Sequence[Part], reader: GroupRank, sources: Sequence[GroupRank | None]) -> list[tuple[int, int, range]]:
-    """Choose the senders from which the rank ``reader`` gets its tensor-parallel shards of one cache array.
+    """Choose the sending ranks from which the rank ``reader`` gets its tensor-parallel shards of one cache array.
 
-    Returns (index in ``sources``, index in ``parts``, shards) for each read. ``sources`` has None for a sender without the array.
+    ``parts`` are the separately sharded sections of a page. ``sources`` are the sending ranks, with None for one that lacks the
+    array. Returns (index in ``sources``, index in ``parts``, range of shards) for each read.
     """
     wanted = [reader.find_shards(part.num_shards) for part in parts]
     held = [[source.find_shards(part.num_shards) if source else range(0) for part in parts] for source in sources]

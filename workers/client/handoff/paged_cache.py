@@ -1,8 +1,10 @@
-"""Adapts a client's paged cache to the hand-off engine, through a bounded staging pool on each side or a direct device path.
+"""Sends and receives the blocks of a Python client's paged KV cache.
 
-With staging, only this process accesses the cache, so a hand-off can end without waiting for the peer. A direct (RDMA or NIXL)
-receive can fail long before the transfer stops writing its blocks, and counts as done only then. No method of the public classes
-blocks, except ``result``.
+The KV either passes through a bounded staging buffer on each side, or goes directly between devices over RDMA or NIXL. With
+staging, the peer never accesses the cache, so a hand-off can end without waiting for it. A direct transfer may keep writing to
+the cache long after the receive has failed, so the receive counts as done only once the writes have stopped.
+
+All methods of the public classes are non-blocking, except ``result``.
 """
 
 from __future__ import annotations
@@ -61,7 +63,11 @@ class _Source(NamedTuple):
 
 
 class _Receiver(NamedTuple):
-    """The arguments of a receive. Without a ``plan``, it only notifies the senders and transfers no KV."""
+    """The parameters of an ``IncomingHandoff``.
+
+    ``plan`` says which KV blocks to request. If it is None, the sending ranks only get a control message, and no KV is
+    transferred.
+    """
 
     what: str
     watched: Sources
@@ -83,7 +89,10 @@ class PagedCache:
 
     @property
     def address(self) -> str:
-        """The string that receivers pass as ``source``. It changes if the sidecar restarts on another port."""
+        """This cache's address, which a peer passes to :meth:`receive` as ``source`` to get KV from it.
+
+        It changes if the sidecar restarts on another port.
+        """
         return self._session.address
 
     @property
@@ -94,10 +103,14 @@ class PagedCache:
     def send(
         self, name: str, num_blocks: int, *, num_receivers: int = 1, reusable: bool = False, timeout: float | None = None
     ) -> OutgoingHandoff:
-        """Offer ``num_blocks`` blocks under a unique ``name``. Supply them with :meth:`OutgoingHandoff.write`.
+        """Start a hand-off of ``num_blocks`` KV blocks, which receivers request by its unique ``name``.
 
-        ``num_receivers`` is the number of ranks that list this one as a source. If ``reusable`` is true, the name can be sent
-        again after success, and a receiver beyond ``num_receivers`` waits for that next send instead of failing.
+        Supply the blocks with :meth:`OutgoingHandoff.write`.
+
+        Args:
+            num_receivers: The number of ranks that will fetch KV from this one.
+            reusable: Whether another hand-off may use the name after this one succeeds. If more than ``num_receivers`` ranks
+                request the name, the extra ones then wait for the next hand-off instead of failing.
         """
         if not (1 <= index(num_blocks) <= MAX_BLOCKS and 1 <= index(num_receivers) <= MAX_BLOCKS):
             raise InvalidRequestError(
@@ -158,7 +171,7 @@ class PagedCache:
         return IncomingHandoff(session, _Receiver(f"receiving {name}", watches, plan, event, timeout, bool(staged)))
 
     def expect(self, name: str, *, timeout: float | None = None) -> Job[bytes]:
-        """Wait until a receiver requests ``name``, and return its ``note``.
+        """Wait until a receiver requests the hand-off ``name``, and return the application data (``note``) that it attached.
 
         Call this before :meth:`send` to avoid computing KV for which the receiver has no room.
         """
@@ -166,9 +179,9 @@ class PagedCache:
         return Job(self._session.context.jobs, f"waiting for the receiver of {name}", work, timeout)
 
     def notify(self, name: str, sources: Sequence[str], note: bytes = b"") -> Job[None]:
-        """Send ``note`` to the senders ``sources`` without requesting KV, so that their :meth:`expect` calls return.
+        """Tell the sending ranks ``sources`` that this receiver needs no KV from them, as when other ranks supply the same KV.
 
-        Use it for ranks whose KV is not needed, because the receiver gets the same KV from other ranks.
+        Their :meth:`expect` calls, which wait for a receiver of the hand-off ``name``, then return ``note``.
         """
         return self._call_each(sources, _check_name(name), Action.NOTIFY, _check_note(note))
 
@@ -177,7 +190,7 @@ class PagedCache:
         return self._call_each(sources, _check_name(name), Action.DECLINE, b"")
 
     def withdraw(self, name: str) -> None:
-        """Fail the present and future receivers of ``name`` instead of sending it."""
+        """Cancel the hand-off ``name``, so that all current and future attempts to receive it fail."""
         self._session.withdraw(_check_name(name))
 
     def unregister_memory(self, *, timeout: float | None = None) -> Job[None]:
@@ -212,9 +225,9 @@ class PagedCache:
 
 
 class _Handoff(CacheJob):
-    """A send or receive that the hand-off engine runs. It is done only when that engine has stopped accessing the cache.
+    """A background send or receive of KV blocks. It counts as done only once it can no longer access the KV cache.
 
-    Its asyncio task ends as soon as success or failure is known, so that closing the client never waits for a peer.
+    Its asyncio task may end earlier, as soon as success or failure is known, so that closing the client never waits for a peer.
     """
 
     def __init__(self, session: TransferSession, what: str, timeout: float | None) -> None:
@@ -339,9 +352,10 @@ class OutgoingHandoff(_Handoff):
 
 
 class IncomingHandoff(_Handoff):
-    """The receiving side of a hand-off. Do not use or free its blocks until it is done.
+    """The receiving side of a hand-off. Do not use or free the destination blocks until the hand-off is done.
 
-    If a direct write may still land after a failure, ``outcome`` and :meth:`result` raise BlocksHeldError until it is done.
+    After a failure, an RDMA or NIXL transfer may still be writing to those blocks. Until it has stopped, the hand-off is not
+    done, and ``outcome`` and :meth:`result` raise BlocksHeldError.
     """
 
     _may_be_held = True
@@ -357,7 +371,10 @@ class IncomingHandoff(_Handoff):
 
     @property
     def metadata(self) -> bytes:
-        """The metadata of the first source that wrote any. Valid once the hand-off has succeeded."""
+        """The bytes that the sender attached to the KV, such as the first token. Valid once the hand-off has succeeded.
+
+        With several senders, they come from the first one that attached any.
+        """
         return self._load.metadata
 
     def _stop(self) -> None:
@@ -381,8 +398,8 @@ class IncomingHandoff(_Handoff):
             self._report(load)
 
     def _report(self, load: Incoming) -> None:
-        # Send DECLINE to every sender of a failed receive. A sender with no request in flight would not learn of the failure
-        # otherwise.
+        # If the hand-off has failed, tell every sending rank that its KV is no longer wanted. A sender that is not currently
+        # serving this receiver would otherwise not learn of the failure.
         if load.error is not None and load.plan is not None:
             engine = self._session.engine
             declines = tuple((address, Request(each.name, Action.DECLINE, each.local_rank)) for address, each in load.watched)

@@ -50,12 +50,14 @@ class CacheJob(Job[list[HandoffReport]]):
 class TransferSession(PoolSession):
     """Keeps one rank attached to the sidecar's staging pool, the host memory through which its hand-offs pass.
 
-    ``groups`` is given if the cache is a list of ``CacheGroup``. A staging slot then holds packed array slices, not one KV block.
+    Each slot of that pool normally holds one KV block. For a cache that was registered as a list of ``CacheGroup``, pass
+    ``groups``. Slices of the groups' arrays are then packed into the slots instead.
 
     Attributes:
-        address: The string that receivers pass as ``source`` to reach this rank. Each attachment to the sidecar updates it.
-        count_requests: Returns the number of requests for which a drain must wait, apart from hand-offs.
-        handoffs: The hand-offs that are not done.
+        address: The address at which receivers request KV from this rank. It is updated whenever the rank attaches to the
+            sidecar.
+        count_requests: Returns the number of requests, apart from hand-offs, that must finish before the instance is drained.
+        handoffs: The hand-offs in progress.
     """
 
     def __init__(
@@ -91,7 +93,7 @@ class TransferSession(PoolSession):
         self._expected: dict[RequestId, Future[bytes]] = {}
 
     async def expect(self, name: RequestId) -> bytes:
-        """Wait until a receiver requests the hand-off ``name``, and return the bytes that it passed as ``note``.
+        """Wait until a receiver requests the hand-off ``name``, and return the opaque bytes that it attached to its request.
 
         Cancelling the wait fails the hand-off for its receivers.
         """

@@ -1,6 +1,6 @@
-"""Finds destination tensors that share memory, and checks that they can hold all the values meant for them. Pure (no I/O).
+"""Checks that a load would not write different data into destination tensors that share memory. Pure (no I/O).
 
-Sharing is not an error in itself: a model with tied embeddings can load a checkpoint in which the two are equal.
+Sharing is not an error in itself. A model with tied embeddings can load a checkpoint whose input and output embeddings are equal.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _TYING_HINT = "Tie the same weights in both models, for example with tie_word_em
 
 
 class _View(NamedTuple):
-    """The place of a non-empty tensor in memory. Strides are in bytes."""
+    """Describes which bytes of memory a non-empty tensor occupies, to detect overlaps. Strides are in bytes."""
 
     device: str
     address: int
@@ -59,18 +59,20 @@ class _View(NamedTuple):
         return False
 
     def place(self, memory: Bytes, start: int) -> npt.NDArray[Any]:
-        """Return an integer array that lays this tensor out in the scratch buffer ``memory``, with the same strides.
+        """Return a stand-in for this tensor in the scratch buffer ``memory``, to try out writes to overlapping tensors.
 
-        Byte 0 of ``memory`` corresponds to the real address ``start``, so tensors that overlap also overlap in the buffer.
+        The buffer represents the address range that begins at ``start``. The stand-in is an integer array with the tensor's
+        offset and strides, so stand-ins overlap exactly where the real tensors do.
         """
         unit = math.gcd(self.itemsize, 8)
         return np.ndarray((*self.shape, self.itemsize // unit), f"u{unit}", memory, self.address - start, (*self.strides, unit))
 
 
 def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, Entry], read: Callable[[Entry], Bytes]) -> None:
-    """Raise LayoutMismatchError if writing one published tensor to ``state_dict`` would spoil another.
+    """Raise LayoutMismatchError if tensors that share memory in ``state_dict`` would be loaded with conflicting values.
 
-    The writes to each group of overlapping tensors are rehearsed in scratch memory and read back.
+    This happens, for example, if two weights are tied here but differ in the published model. The check uses scratch memory and
+    leaves ``state_dict`` unchanged.
     """
     # Tensors that are tied both in state_dict and in the published weights cannot conflict, so only one of them is checked.
     writes = {(_View.of(tensor), entries[name].offset): name for name, tensor in state_dict.items() if tensor.nbytes}
@@ -139,7 +141,7 @@ def find_duplicates(tensors: Iterable[tuple[K, Array]]) -> list[tuple[K, K]]:
 
 
 def require_equal_pages(duplicates: Iterable[tuple[K, K]], read: Callable[[K], npt.NDArray[Any]]) -> None:
-    """Raise LayoutMismatchError if layers of a cache that share one tensor would receive different KV."""
+    """Raise LayoutMismatchError if the caller's cache uses one tensor for several layers whose incoming KV differs."""
     if not all(np.array_equal(read(first), read(second)) for first, second in duplicates):
         why = "one tensor stands for several layers, or for both K and V, and their KV differs"
         raise LayoutMismatchError("the cache cannot hold this KV", why=why, hint="Allocate a tensor for each.", field="cache")

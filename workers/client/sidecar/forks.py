@@ -25,7 +25,10 @@ _GRPC_THREAD = b"event_engine"
 
 
 class ForkGuard:
-    """Tracks whether this process or an ancestor has started gRPC, and turns off gRPC's fork handlers."""
+    """Turns off gRPC's fork handlers, which can crash a forked child such as a torch DataLoader worker.
+
+    Without them, a child that was forked after gRPC started cannot use gRPC, so this class refuses to let it create a client.
+    """
 
     def __init__(self) -> None:
         self._has_client = False
@@ -34,7 +37,10 @@ class ForkGuard:
         self._hazard = ""  # If gRPC's fork handlers may still be on, this says why.
 
     def admit_client(self) -> None:
-        """Turn off gRPC's fork handlers. Raises InvalidRequestError in a child that has inherited a running gRPC."""
+        """Prepare this process for a new client by turning off gRPC's fork handlers, which can crash forked children.
+
+        Raises InvalidRequestError if this process was forked after its parent had started gRPC, which does not survive a fork.
+        """
         if self._is_grpc_inherited:
             raise InvalidRequestError(
                 "cannot create a client in this forked process",

@@ -135,7 +135,7 @@ class Jobs(Tasks):
         return self._timeout if timeout is None else check_timeout(timeout)
 
     def follow_progress(self, socket_dir: Path) -> None:
-        """Extend the current operation's timeout for as long as the sidecar makes progress in opening the pool that it needs."""
+        """Keep the current client operation from timing out while the sidecar is making progress in opening its KV pool."""
         if (task := asyncio.current_task()) is not None:
             self._attaching[task] = socket_dir
 

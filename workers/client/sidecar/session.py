@@ -45,11 +45,12 @@ class PoolSession(Session):
         self._users: set[asyncio.Task[Any]] = set()
 
     async def use(self) -> Attachment:
-        """Return the attachment to the pool, and register the calling task as its user.
+        """Return the client's connection to the sidecar's block pool, for the calling task to use until that task ends.
 
-        After the sidecar is lost, attaching again waits for all users to end, because the new attachment may reuse their blocks.
+        If the connection is lost, the client reconnects only after all such tasks have ended, because a new connection may reuse
+        their blocks.
 
-        Only the first attachment is awaited. While a lost sidecar is away, this raises PeerUnavailableError at once.
+        This call waits only for the initial connection. During a later outage, it raises PeerUnavailableError at once.
         """
         if self.attachment is None:
             await self._await_first()

@@ -70,10 +70,13 @@ class Blocks(Protocol):
 
 
 class Named(NamedTuple):
-    """Lets the sidecar find blocks that earlier kvferry versions stored in a separate pool for each rank.
+    """Extra lookup data with which the sidecar can find KV that earlier kvferry releases stored separately per rank.
 
-    ``names`` are the caller's unhashed keys for the leading blocks of a read. Hashing them with a rank's entry of ``shard_salts``
-    gives their block keys in that rank's pool.
+    Those releases derived a block's key by hashing the application's string key with a salt for the rank.
+
+    Attributes:
+        names: The application's string keys for the first blocks to read.
+        shard_salts: The salt of each rank.
     """
 
     names: Sequence[str]
@@ -104,8 +107,8 @@ class StoreSession(PoolSession):
     ) -> None:
         layout = replace(spec.layout, order=CROSS_LAYER)
         fingerprint = spec.fingerprint
-        # The WorkerInfo with which this rank attaches to an unshared store pool. Its `target` is set to a "unix:" address so that
-        # the sidecar allocates the blocks. By convention, a worker with an empty `target` allocates them itself.
+        # How this rank describes itself to the sidecar when it has a store pool to itself. The "unix:" address makes the sidecar
+        # allocate the pool's blocks, because a worker without an address is assumed to allocate them itself.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec

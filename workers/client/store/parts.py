@@ -28,14 +28,14 @@ _MAX_NAMES = 1 << 14
 
 
 class PartClient(Client):
-    """A client for ranks that each read and write their own slice of the blocks in one shared store pool.
+    """A store client for ranks that share one pool, where each rank reads and writes only its own shard of every block.
 
-    Attaching discards the pool's contents if their format differs from ``spec``, which describes a whole block.
+    ``spec`` describes a whole block. If the pool holds blocks of another format, attaching to it discards them.
 
     Args:
-        shards: The spec of each rank's slice, with which the sidecar converts data that ranks stored separately. If it is None,
-            ``spec`` describes a single rank's blocks, as for a :class:`Client`.
-        piece_bytes: The size of the chunks in which the ranks' blocks are interleaved in a whole block. See :class:`ShardFormat`.
+        shards: The format of each rank's shard. The sidecar needs it to join shards that were stored separately into whole
+            blocks. None means that ``spec`` describes a single rank's blocks.
+        piece_bytes: If not 0, a whole block interleaves the shards, taking this many bytes from each in turn.
     """
 
     def __init__(
@@ -65,10 +65,12 @@ class PartClient(Client):
         return Job(self._jobs, "can_write_parts", self._store.can_write_parts, timeout).result()
 
     def write(self, names: Sequence[str], blocks: Blocks, share: Share, extra: ExtraKeys | None = None) -> int:
-        """Store this rank's slice of one block per name, and return the number of blocks.
+        """Store this rank's shard of the KV blocks that ``names`` identify, and return the number of blocks.
 
-        A block can be read once all ranks have stored their slices. ``extra`` selects an auxiliary cache, such as sliding-window
-        KV or recurrent state. Each name then stands for all the blocks that hold one page of that cache.
+        A block becomes readable once all ranks have stored their shards.
+
+        Normally each name identifies one block. Pass ``extra`` to write an auxiliary cache instead, such as sliding-window KV or
+        recurrent state. Each name then identifies one page of that cache, which may span several blocks.
         """
         store, space = self._get_store()
         keys = _derive_keys(space, names, extra)
@@ -86,12 +88,13 @@ class PartClient(Client):
         extra: ExtraKeys | None = None,
         skip_objects: bool = False,
     ) -> int:
-        """Return the number of stored blocks before the first missing one, and copy them to ``blocks`` unless that is None.
+        """Look up the blocks with the keys ``names``, and return how many are stored before the first missing one.
 
         Args:
+            blocks: The buffer to copy the found blocks into, or None to only count them.
             converts: Also look for blocks that earlier kvferry versions stored per rank, which the sidecar then converts.
-            extra: Selects an auxiliary cache, such as sliding-window KV. Each name then stands for the blocks of one of its
-                pages.
+            extra: Selects an auxiliary cache, such as sliding-window KV. Each name is then the key of one page of that cache,
+                which may take several blocks.
             skip_objects: Do not read from the object store.
         """
         store, space = self._get_store()

@@ -1,4 +1,4 @@
-"""Decides which clients of a sidecar share a store pool, and how each of them describes it. Pure (no I/O)."""
+"""Decides which ranks on a sidecar share one KV store pool, and with which block layouts they attach. Pure (no I/O)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Sharing:
         return OpenPool(PoolPurpose.STORE, self.first_local_rank, self.first_rank, num_ranks=self.num_ranks)
 
     def describe(self, worker: WorkerInfo, engine_id: str) -> WorkerInfo:
-        """Return the ``WorkerInfo`` with which a rank attaches to the shared pool, given the one for an unshared pool."""
+        """Adapt ``worker``, a rank's description of itself to the sidecar, for a store pool that several ranks share."""
         if self.shards is not None:
             return replace(worker, engine_id=engine_id, shards=self.shards)
         layouts = Share(worker.layout, self.num_ranks).list_layouts()

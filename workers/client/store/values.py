@@ -32,13 +32,15 @@ __all__ = ["Parts", "Values", "count_bytes"]
 T = TypeVar("T")
 
 Parts = Sequence[Bytes]
-"""The buffers that hold one value, in order."""
+"""The buffers that, concatenated, form one value in the client's key-value store."""
 
-# Each call works on at most this many values at once, which is below the 16 that a sidecar can fetch into memory at once.
+# A batched call of the key-value API works on at most this many values at once. This stays below the sidecar's limit of 16
+# concurrent fetches into memory.
 _MAX_IN_FLIGHT = 8
-_MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
-# The maximum number of keys per RPC when all of a client's values are deleted. It is large, because each RPC costs a pass over
-# the disk's index.
+# The maximum number of keys per delete RPC. It keeps each RPC short, because deleting may have to wait for disk I/O.
+_MAX_DELETES = 256
+# The maximum number of keys per RPC when a client deletes all the byte strings (values) that it has stored. It is large, because
+# each RPC makes the sidecar scan its disk index.
 _MAX_BULK_DELETES = 4096
 # Before the client copies a value of at least this size, it flushes its buffered RPCs, so that the sidecar serves them during the
 # copy. For a smaller copy, the overlap is not worth waking the sidecar.
@@ -48,10 +50,12 @@ _MAX_RETRY_SECONDS = 0.25
 
 
 class Values:
-    """Puts, reads and deletes byte values in the pool of ``store``. Use it only on the client's event loop.
+    """A key-value store for byte strings, kept in the sidecar's block pool. Use it only on the client's event loop.
 
-    A value spans one or more blocks, and is identified by the key of the first, its *head*. Set ``are_immutable`` if old copies
-    of a value stay valid after another put to its key, for example because the key is a hash of the content.
+    A value spans one or more blocks. It is identified by the key of its first block, which is called its *head*.
+
+    Set ``are_immutable`` if a put need not invalidate older copies under the same key, for example because keys are content
+    hashes.
     """
 
     def __init__(self, store: StoreSession) -> None:
@@ -68,13 +72,14 @@ class Values:
         retention: float,
         aliases: Sequence[BlockKey] = (),
     ) -> None:
-        """Store each value under its key in ``heads``, replacing any old value. If one is too large, none is stored.
+        """Store each byte string in ``values``, replacing any old one with its key. If one is too large, none is stored.
 
-        ``key_salt`` is the salt of this client's KV block keys, and is only passed on. The sidecar remembers the latest request's
-        salt so that operators can look up prompts, and a write without it would clear it.
-
-        Keys depend on the pool's block size. If that is not the default, pass as ``aliases`` the keys for the default size, by
-        which sidecars recognize the same value in different pools.
+        Args:
+            heads: The key of each value, which is also the key of its first block.
+            key_salt: The salt with which this client hashes prompts. Values do not use it, but the sidecar keeps the latest
+                request's salt for operators' prompt lookups, so omitting it would break those.
+            aliases: The keys that the values would have at the default block size, if the pool has another size. They let
+                sidecars recognize the same value in pools with different block sizes.
         """
         await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
@@ -88,7 +93,10 @@ class Values:
         keeps_old: bool,
         aliases: Sequence[BlockKey] = (),
     ) -> None:
-        """Store values that each consist of several buffers. With ``keeps_old``, skip keys that already have a whole value."""
+        """Write values to the key-value store. Each value is given as a list of buffers to concatenate.
+
+        If ``keeps_old`` is set, a key whose existing value is fully stored is not overwritten.
+        """
         attachment = await self._store.use()
         max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
         if (nbytes := max(map(count_bytes, values), default=0)) > max_bytes:
@@ -119,9 +127,10 @@ class Values:
         return await self._read_each(heads, join, retention)
 
     async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
-        """Copy the value under each key in ``heads`` to the start of its buffer in ``outs``.
+        """Copy stored byte strings (values) to the start of their buffers in ``outs``.
 
-        Returns the sizes in bytes, with None for a miss. Raises InvalidRequestError if a buffer is too small.
+        ``heads`` has the key of each value's first block. Returns each value's size in bytes, or None for a miss. Raises
+        InvalidRequestError if a buffer is too small.
         """
 
         def copy(index: int, stream: BlockStream, nbytes: int) -> int:
@@ -152,17 +161,21 @@ class Values:
         return await self._read_each(heads, lambda _, __, nbytes: nbytes, retention, copies=False)
 
     async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
-        """Remove the values, and return whether this sidecar had any part of each."""
+        """Delete the key-value entries with the keys ``heads``. Return, for each, whether the sidecar had any of its blocks.
+
+        Keys depend on the pool's block size. If that is not the default, pass the keys for the default size as ``aliases``, so
+        that they are deleted too.
+        """
         attachment = await self._store.use()
         found = await self._find(attachment, heads)
         await _remove(attachment, [*heads, *aliases], is_strict=True)
         return found
 
     async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
-        """Delete a tenant's values from all sidecars, except the keys in ``kept``. Return how many the local sidecar had.
+        """Delete a tenant's key-value entries from all sidecars, and return how many the local sidecar deleted.
 
-        ``marker`` is the four bytes that identify the tenant within each value's key. If some values cannot be deleted, this
-        deletes the others and then raises PeerUnavailableError, which says what is left.
+        The tenant is identified by ``marker``, four bytes that each of its keys contains. The keys in ``kept`` are spared. If
+        some entries cannot be deleted, this deletes the others and then raises PeerUnavailableError, which says what is left.
         """
         request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
         try:
@@ -177,10 +190,10 @@ class Values:
         return removed.num_removed
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
-        """Delete a tenant's values from the local sidecar only, except the keys in ``kept``.
+        """Delete a tenant's key-value entries from the local sidecar only, except those whose keys are in ``kept``.
 
-        ``marker`` is the four bytes that identify the tenant within each value's key. Returns the number deleted, and whether the
-        sidecar may have peers with further copies.
+        ``marker`` is the four-byte tenant tag that each of their keys contains. Returns the number of entries deleted, and
+        whether other sidecars may have copies.
         """
         attachment = await self._store.use()
         num_removed = 0
@@ -195,11 +208,10 @@ class Values:
             after = page.heads[-1]
 
     async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
-        """Return whether the sidecar has each value's first block.
+        """Return whether the sidecar has each value (a client's byte string), given the keys of their first blocks.
 
-        The lookup RPC (ProbeBlocks) does not wait for the sidecar's disk tier to open, and would report its blocks as missing
-        until then. The delete RPC does wait. So before a session's first lookup, this sends a delete of no keys, purely to wait
-        for the disk.
+        While the sidecar's disk tier is opening, the lookup RPC reports the blocks on disk as missing, whereas the delete RPC
+        waits. So before a session's first lookup, this sends an empty delete, purely to wait for the disk.
         """
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
@@ -218,10 +230,10 @@ class Values:
         *,
         verifies: bool,
     ) -> bool:
-        """Write a value, or return False if the pool already has one under this key.
+        """Store a client's bytes (``value``) in the sidecar's memory pool, or return False if the key is already there.
 
-        During the write, a concurrent read may reload the key's old value from disk or a peer, and the sidecar then keeps that
-        one. If ``verifies`` is true, this checks for that race afterwards, and returns False if the write lost it.
+        A concurrent read may load the key's old bytes from disk or a peer during the write. The sidecar then keeps the old bytes.
+        If ``verifies`` is true, this checks for that race afterwards, and returns False if it happened.
         """
         header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
         keys = header.list_keys(head, self._block_bytes)
@@ -235,9 +247,9 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # The sidecar writes a timestamp into the header of a value that it accepts, so a timestamp proves that this write
-            # succeeded. Without one, check whether a lookup returns our blocks. That is only the fallback, because it also fails
-            # if another client has overwritten the value since.
+            # Check whether the sidecar has accepted this put. A timestamp in the stored header proves it, because the sidecar
+            # adds one on acceptance. If there is none, look up the key and check that it maps to the blocks just written. The
+            # lookup is less reliable, because another client may already have overwritten the key.
             if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
@@ -343,16 +355,17 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
         batch = left = tuple(heads[first : first + max_deletes])
         pause = _MIN_RETRY_SECONDS
         while True:
-            # A non-strict delete ignores a failed disk, which the sidecar reports as PeerUnavailableError. A lost connection
-            # raises the same error, but is not hidden, because the _probe() call below raises it again.
+            # Unless ``is_strict`` is set, ignore a failed disk, which the sidecar reports as PeerUnavailableError. A lost
+            # connection to the sidecar raises the same error. The caller still sees that one, because the lookup below raises it
+            # again.
             with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        # The sidecar does not delete a value that is being read, so the loop above retries until a lookup misses. But the miss
-        # may be due to an eviction between two attempts, which unlike a delete is not durable. Send one more delete, so that such
-        # a value cannot reappear.
+        # Delete once more, so that no entry can reappear. The sidecar skips entries that are being read, so the loop above
+        # retries until they are gone. But an entry may be gone only because it was evicted between two attempts, and an eviction,
+        # unlike a delete, is not durable.
         if is_strict:
             await _call_with_retries(attachment, api.DELETE_BLOCKS, batch)

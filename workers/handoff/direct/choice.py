@@ -27,12 +27,12 @@ _MAX_EXPOSED_SHARE = 1 / 2
 
 
 class Choice(NamedTuple):
-    """The transfer path that was chosen for one KV load.
+    """The transfer path that a decode rank has chosen for one KV load.
 
     Attributes:
-        path: RDMA, NIXL or host staging, or None if the load is refused.
-        tokens: The IDs of the prefill ranks' registered caches, or None until a test transfer from them has succeeded on this
-            path.
+        path: RDMA, NIXL or staging through host memory, or None if the load is refused.
+        tokens: Opaque IDs (not text tokens) of the GPU caches that the prefill ranks have registered. None means that no test
+            transfer from those ranks has succeeded on this path yet.
         why: The reason why the load is staged or refused.
     """
 
@@ -50,9 +50,10 @@ class _Pair(Struct):
 
 
 class PathChooser:
-    """Chooses RDMA, NIXL or host staging for each load into a KV cache of ``num_blocks``.
+    """Chooses how a decode rank receives each request's KV: by direct RDMA, by NIXL, or staged through host memory.
 
-    Successes and failures are tracked by the methods' ``sources`` argument, which identifies the set of prefill ranks of a load.
+    It remembers successes and failures separately for each set of prefill ranks, which its methods take as ``sources``.
+    ``num_blocks`` is the size of the rank's KV cache.
     """
 
     def __init__(self, num_blocks: int, *, is_required: bool) -> None:
@@ -64,9 +65,10 @@ class PathChooser:
         self._held = Counter[Hashable]()
 
     def reset(self, obstacles: Mapping[DevicePath, str]) -> None:
-        """Forget what is known about all peers.
+        """Forget the results of earlier transfers from all peers, and set which transfer paths this rank can use.
 
-        ``obstacles`` lists the direct paths in order of preference, each with the reason, if any, why this rank cannot use it.
+        ``obstacles`` has the paths that bypass host staging (RDMA and NIXL), in order of preference. Each maps to the reason why
+        this rank cannot use it, or to an empty string if it can.
         """
         self._obstacles = obstacles
         self._pairs = {}
@@ -86,19 +88,20 @@ class PathChooser:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
     def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
-        """Record whether ``path`` (RDMA or NIXL) has passed a test transfer from the prefill ranks ``sources``.
+        """Record that a test transfer from the prefill ranks ``sources`` has succeeded over ``path`` (RDMA or NIXL).
 
-        If it has, ``tokens`` are the IDs of those ranks' registered KV caches. None marks the path as untested, so that the next
-        KV load tests it first.
+        ``tokens`` are opaque IDs of the KV caches that those ranks have registered, not model tokens. Pass None instead to
+        discard an earlier success, so that the next KV load tests the path again.
         """
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset
 
     def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
-        """Return whether the prefill ranks ``sources`` accept a request that gives its position in the prompt as a block offset.
+        """Return whether a request for KV to the prefill ranks ``sources`` may omit the prompt's earlier blocks.
 
-        If they do not, the request's block table must also list all earlier blocks of the prompt.
+        If so, the request gives the index of its first block instead. Otherwise its block table must start at the prompt's first
+        block.
         """
         return self._get_pair(sources, path).allows_offset
 
@@ -113,7 +116,8 @@ class PathChooser:
         pair = self._get_pair(sources, path)
         if pair.retry_at > now:
             return False
-        # If the configuration forbids falling back to staging, keep the backoff short, because loads fail until it ends.
+        # If the configuration requires GPU-to-GPU transfers, KV loads cannot fall back to host memory and fail during the
+        # backoff. Keep it short in that case.
         longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS
         pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, min(longest, max_seconds))
         pair.tokens = None

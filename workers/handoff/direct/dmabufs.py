@@ -41,7 +41,7 @@ class Export:
             columns = cache.pieces.offsets, cache.pieces.sizes, cache.pieces.allocations, cache.pieces.starts
             pieces = list(zip(*(column.tolist() for column in columns), strict=True))
             self._loan = Loan(pool_dir, Description(attachment, cache.layout.to_json(), buffers, pieces, view), fds)
-        # This reference keeps the cache's memory from the device's allocator while a NIC can write it.
+        # Keep a reference to the KV cache, so that its GPU memory is not freed and reused while a NIC can still write to it.
         self._cache: CacheMap | None = cache
         self._lock = threading.Lock()
         self._released: Future[None] = Future()

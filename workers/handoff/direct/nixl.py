@@ -134,7 +134,10 @@ class NixlReader:
         return lambda: None
 
     def close(self) -> None:
-        """Cancel all reads and deregister the cache. If a source is frozen, that happens only once its reads have ended."""
+        """Cancel all reads, and deregister the KV cache from NIXL once they have ended.
+
+        NIXL cannot abort a transfer in flight, so a hung peer can delay the deregistration until after this returns.
+        """
         with self._lock:
             if self._is_closed:
                 return

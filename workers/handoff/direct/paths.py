@@ -36,7 +36,7 @@ _CHECK_SECONDS = 2.0
 
 
 class View(NamedTuple):
-    """The KV arrays of one cache ``group`` that have the same ``layout``. A direct path transfers each such *view* separately."""
+    """The KV arrays of one KV cache ``group`` that share a ``layout``, and so are sent together from GPU to GPU."""
 
     group: int
     pages: Sequence[DevicePages]
@@ -44,19 +44,20 @@ class View(NamedTuple):
 
 
 class DirectPaths:
-    """Manages the device-to-device transfer paths (RDMA, NIXL) of the KV cache with the arrays ``pages`` and ``layout``.
+    """Manages the transports (paths) that transfer a rank's KV directly between GPUs: RDMA and NIXL.
 
-    For a cache with several groups, pass ``views`` instead: numbered sets of arrays that each have one layout. Create the object
-    on the thread that queues the engine's kernels. All methods block.
+    ``pages`` has the KV cache's arrays, and ``layout`` describes them. A cache with several KV cache groups passes ``views``
+    instead, each of which is a set of arrays with one layout.
+
+    Create the object on the thread that queues the engine's kernels. All methods block.
 
     Attributes:
-        obstacles: Maps each transfer path, in order of preference, to the reason why this rank cannot use it, or to "" if it can.
-        caches: For each entry of ``views``, where its arrays lie in device memory. It is empty if neither RDMA nor NIXL can
-            address the cache.
-        on_lent: Called on another thread if the path ``rdma`` becomes usable only after the rank has attached to its sidecar.
+        obstacles: Maps each transport, in order of preference, to the reason why this rank cannot use it, or to "" if it can.
+        caches: Where each view's arrays lie in device memory. It is empty if neither transport can address the cache.
+        on_lent: Called on another thread if RDMA becomes usable late, after the rank has attached to its sidecar.
 
     Raises:
-        ConfigError: A required path cannot work for this cache.
+        ConfigError: The transport that ``setting`` requires cannot work for this cache.
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class DirectPaths:
             wait(recalled, _RECALL_SECONDS)
 
     def attach(self, pool_dir: Path | None, attachment: int) -> None:
-        """Export the GPU cache to the sidecar of a new session, before the hand-off engine uses that session."""
+        """Share the GPU KV cache with the sidecar for GPUDirect RDMA. Call this after each (re)connect, before any hand-off."""
         self.detach()
         if not self.caches or not self._is_registered or pool_dir is None or DevicePath.RDMA not in self.obstacles:
             return
@@ -149,7 +150,10 @@ class DirectPaths:
             export.close()
 
     def describe(self) -> list[Exposed]:
-        """Return one message per set of cache arrays, which tells the sidecar whether peers can read it by RDMA or NIXL."""
+        """Return the messages that tell the sidecar how peers can read this rank's KV cache directly: by RDMA, NIXL or both.
+
+        Tensors with the same cache group and layout share one message. The list is empty if neither transport is usable.
+        """
         paths = tuple(path for path, obstacle in self.obstacles.items() if not obstacle)
         described = []
         if paths:
@@ -192,10 +196,7 @@ class DirectPaths:
         return failure
 
     def _lend_later(self, pool_dir: Path, attachment: int, detached: threading.Event) -> None:
-        """Export the GPU cache to the sidecar once the kernel has loaded its RDMA subsystem.
-
-        Until then, the sidecar refuses it.
-        """
+        """Wait until the kernel has loaded its RDMA subsystem, and then export the GPU's KV cache to the sidecar for RDMA."""
         while not detached.wait(_CHECK_SECONDS):
             if has_rdma_stack():
                 if self._lend(pool_dir, attachment, detached) is None:
@@ -203,7 +204,10 @@ class DirectPaths:
                 return
 
     def _report(self) -> None:
-        """Report whether any direct path is usable. With the setting "auto", falling back to staging is not an error."""
+        """Report the GPU-to-GPU transfer feature as on, or as off with the reasons.
+
+        With the ``device_path`` setting "auto", falling back to transfers through host memory is not an error.
+        """
         if all(self.obstacles.values()):
             reason = "; ".join(f"{path.value}: {obstacle}" for path, obstacle in self.obstacles.items())
             report_off(OptionalFeature.DIRECT_PATH, reason, is_expected=not self.is_required)

@@ -53,9 +53,9 @@ _MAX_ATTEMPTS = 6
 
 
 class _Part(Incoming):
-    """The part of a KV load that fills one set of cache arrays with the same layout, in one device-to-device transfer.
+    """One GPU-to-GPU transfer of a KV load. A load has one for each set of cache arrays that share a layout.
 
-    If neither RDMA nor NIXL can carry it, its KV goes through host memory after the other parts have ended.
+    If neither RDMA nor NIXL can carry it, its KV goes through host memory after the load's other transfers have ended.
     """
 
 
@@ -71,15 +71,15 @@ class _Attempt(Struct, eq=False):
     chooser: PathChooser
     peers: Hashable
     path: DevicePath
-    # A random ID for each prefill rank's registered KV cache, which reveals if that rank has restarted. The IDs are learned from
-    # a test transfer of known bytes, so this is None if the attempt is itself that test.
+    # The random ID of each prefill rank's registered KV cache. A changed ID reveals that the rank has restarted. The IDs are
+    # learned from the probe transfer that tests the RDMA or NIXL path, so this is None for the probe itself.
     tokens: tuple[int, ...] | None
     number: int
     # Whether this RDMA or NIXL path passed a test transfer just before this attempt. If the path then fails anyway, it is
     # suspended instead of being tested again.
     is_verified: bool
-    # The load's original requests to the prefill ranks. The copies that are sent also name the path (RDMA or NIXL) and the ID of
-    # each rank's registered cache.
+    # Templates for the requests for KV to the prefill ranks. Before a request is sent, the transport (RDMA or NIXL) and the ID of
+    # the prefill rank's registered KV cache are filled in.
     requests: Sources = ()
     sources: Sources = ()
     blocks: tuple[BlockId, ...] = ()
@@ -97,9 +97,11 @@ class _Attempt(Struct, eq=False):
 
 
 class DirectReceiver:
-    """Receives KV by RDMA or NIXL where possible, and otherwise delegates to ``staged``, a receiver with the same interface.
+    """Receives KV straight into the engine's cache by RDMA or NIXL, where that is possible.
 
-    Call every method through ``outbox.serial.run``, which serializes them.
+    Otherwise it delegates to ``staged``, which has the same interface and receives through host memory.
+
+    Calls must not overlap, so make every call through ``outbox.serial.run``, which runs them one at a time.
     """
 
     def __init__(self, paths: DirectPaths, staged: Receiver, outbox: Outbox, loop: asyncio.AbstractEventLoop) -> None:
@@ -114,14 +116,18 @@ class DirectReceiver:
         }
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
-        # The unfinished transfers of each load that was split into one transfer per set of cache arrays.
+        # If a KV cache's tensors differ in cache group or layout, a load needs one transfer for each kind. This maps each such
+        # load to its unfinished transfers.
         self._parts: dict[Incoming, set[Incoming]] = {}
         self._has_session = False
         self._attempts: dict[Incoming, _Attempt] = {}
         self._fills: dict[int, _Attempt] = {}
 
     def start_session(self, *, has_sidecar: bool) -> list[m.Exposed]:
-        """Reset the path choices for a new sidecar session, and return the messages that say how peers can read the cache."""
+        """Reset which GPU-to-GPU transports count as usable, because this rank has newly connected to its sidecar.
+
+        Return the messages that tell the sidecar how peers can read this rank's KV cache.
+        """
         paths = self._paths
         old = "the rank does not hand off through a sidecar of this release"
         self._exports = dict(paths.exports)
@@ -217,11 +223,11 @@ class DirectReceiver:
     # --- Choosing a load's path and starting its transfer ---
 
     def _split(self, load: Incoming, whole: Sequence[Credit]) -> None:
-        """Split a KV load into concurrent device-to-device transfers, one per entry of ``whole``.
+        """Split a KV load into concurrent GPU-to-GPU transfers, one for each set of cache arrays that share a layout.
 
-        Each entry covers a set of cache arrays with one layout. If neither RDMA nor NIXL is available for the first entry, the
-        load is not split, and all of it goes through host memory. The reason is that a split load starts its transfers through
-        host memory only after all device-to-device ones have ended, which is too late to overlap with the prefill.
+        ``whole`` describes the blocks to receive for each set. If the first set can use neither RDMA nor NIXL, the load goes
+        through host memory unsplit, so that it can overlap with the prefill. A split load would start its transfers through host
+        memory only after all its GPU-to-GPU transfers had ended.
         """
         choice = Choice(DevicePath.STAGED, why="none of its arrays can take a direct path")
         for first in whole[:1]:
@@ -347,7 +353,7 @@ class DirectReceiver:
         self._settle(attempt)
 
     def _settle(self, attempt: _Attempt) -> None:
-        """Finish, verify or retry a direct transfer, once nothing can write its blocks any more."""
+        """Finish, verify or retry a GPU-to-GPU transfer. Do nothing while its destination blocks may still be written."""
         load = attempt.load
         answer = attempt.answer
         if attempt.fill or attempt.reads or attempt.copies or attempt.export or self._attempts.get(load) is not attempt:
@@ -395,14 +401,14 @@ class DirectReceiver:
             self._route(load, attempt.credit, attempt.peers, attempt.number + 1, attempt.path)
 
     def _recover(self, attempt: _Attempt, error: KvferryError, *, may_retry: bool, blames_path: bool) -> None:
-        """Retry a load whose RDMA or NIXL transfer has failed, possibly on another path, or else fail the load.
+        """Retry a KV load whose RDMA or NIXL transfer has failed, possibly over another transport, or else fail the load.
 
-        A retry requires that the prefill ranks still have the KV. They do if ``may_retry`` is set, or if the path failed during a
-        test transfer of known bytes.
+        A retry requires that the prefill ranks still have the KV. They do if ``may_retry`` is set, or if the transport failed
+        while it was being tested, before any KV was sent.
         """
         blames_path |= may_retry
-        # The prefill rank is unreachable, which is not the fault of RDMA or NIXL. So do not suspend the path, and only have it
-        # tested again before its next use.
+        # An unreachable prefill rank does not show that the transport (RDMA or NIXL) is broken. Keep the transport enabled, but
+        # require a test transfer before its next use.
         if error.where.stage is Stage.CONNECT and not blames_path:
             attempt.chooser.trust(attempt.peers, attempt.path, None)
         elif is_path_failure(error):
@@ -416,9 +422,10 @@ class DirectReceiver:
             self._end(attempt)
 
     def _distrust(self, attempt: _Attempt, error: KvferryError, *, blames_path: bool) -> None:
-        """React to a failed RDMA or NIXL transfer by making the next load from these peers transfer a test pattern first.
+        """After a failed GPU-to-GPU transfer, require the transport (RDMA or NIXL) to pass a self-test before its next use.
 
-        Suspend the path instead if the test pattern itself failed, or if the path caused a failure right after passing the test.
+        If the self-test itself failed, or the transport caused a failure right after passing it, suspend the transport instead.
+        Either step applies only to the peers of the failed transfer.
         """
         max_seconds = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else math.inf
         if attempt.tokens is not None and not (attempt.is_verified and blames_path):
@@ -471,9 +478,9 @@ class DirectReceiver:
             on_held(load)
 
     def _end_part(self, load: Incoming, part: Incoming) -> None:
-        """Handle the end of one of the concurrent device-to-device transfers into which ``load`` was split.
+        """Handle the end of ``part``, one of the concurrent GPU-to-GPU transfers that make up the KV load ``load``.
 
-        After the last of them, the remaining KV is staged through host memory, unless the load has failed.
+        Once all of them have succeeded, any KV that they did not cover is fetched through host memory.
         """
         if part.error is not None and load.error is None:
             self.abort(load, part.error)
@@ -496,7 +503,8 @@ def _make_probes(attempt: _Attempt) -> Sources:
     """
     name = RequestId(f"{attempt.load.name}#probe-{secrets.token_hex(8)}")
     one_block = {"num_blocks": 1, "num_cached": 0, "num_missing": (), "reader": 0, "num_readers": 1, "note": b"", "digest": b""}
-    # The test transfer gets about a third of the load's timeout, which leaves the rest for transferring the KV.
+    # The probe, which tests the RDMA or NIXL path, gets about a third of the KV load's timeout. That leaves the rest for
+    # transferring the KV itself.
     seconds = min(_MAX_PROBE_SECONDS, max(_MIN_PROBE_SECONDS, attempt.credit.sources[0][1].seconds / 3))
     limits = {"num_segments": 0, "seconds": seconds, "transfer_seconds": seconds}
     return tuple(

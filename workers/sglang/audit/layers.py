@@ -133,8 +133,8 @@ class Layers:
         kind = entry.kind
         origin = buffer.origin
         if kind == "swa" and getattr(origin.holders[0], "request_window", None) is not None:
-            # Leave sliding-window KV out of the audit if its pool has a request_window. SGLang then recomputes that KV instead of
-            # copying it, so there is no copy to check.
+            # If SGLang's sliding-window pool has its ``request_window`` attribute set, SGLang recomputes that KV instead of
+            # copying it. The audit then has no copy to check.
             return
         if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
             # Do not audit the buffer of MXFP8 quantization scales separately. The audit reads them with the KV values that they
@@ -268,8 +268,9 @@ def _locate_state(prompt: Prompt) -> torch.Tensor:
 
 
 def _locate_with(list_items: Callable[[int, int], Any]) -> Callable[[Prompt], torch.Tensor]:
-    """Return a function that finds the indices of a prompt's state in an SGLang buffer, as a tensor on the device.
+    """Return a function that tells the KV audit which entries of an SGLang state buffer belong to a given prompt.
 
-    ``list_items`` computes those indices from the request's row in ``req_to_token`` and the prompt's length.
+    ``list_items`` computes the entries' indices from the request's row in ``req_to_token`` and the prompt's length. The returned
+    function uploads them to the device as a tensor.
     """
     return lambda prompt: upload(np.asarray(list_items(prompt.row, len(prompt.tokens)), np.int64), prompt.slots.device)

@@ -1,4 +1,7 @@
-"""One rank's audit of one prompt, from the moment that its KV is complete until a router has collected the results."""
+"""Reads one prompt's finished KV on one rank for an audit, in which a router checks that the KV is correct.
+
+The results are kept until the router has collected them.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +71,8 @@ class Reading:
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        # Unless the router has asked for exact KV hashes, it fetches the audit's results only once and does not poll for more.
-        # The audit must then be finished before this reply.
+        # A router polls for further audit results only if it has asked for exact KV hashes. Otherwise this is the only reply that
+        # it reads, so finish the audit now.
         if not order.wants_digests:
             job.finish()
         if job.is_done and self._num_replaced is not None:

@@ -60,7 +60,10 @@ class Format(NamedTuple):
 
 
 def view_rows(buffer: Buffer) -> Rows:
-    """Return a reader of a buffer's rows as floats. Raises ConfigError if the buffer's format is unknown."""
+    """Return a reader that decodes an SGLang KV buffer into floats by row. A row usually holds one token's KV.
+
+    Raises ConfigError if the buffer's format is unknown.
+    """
     found = find_format(buffer)
     if found is None or (decode := found.decode) is None:
         raise ConfigError(f"the audit does not know the format of {buffer.origin.field}")
@@ -160,7 +163,10 @@ def _convert(dtype: Any, data: torch.Tensor) -> torch.Tensor:
 
 
 def _scale(values: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
-    """Apply scales in the format UE8M0, each of which covers an equal share of the last axis."""
+    """Dequantize ``values`` by multiplying each equal-sized group along the last axis by its scale.
+
+    The scales are in the UE8M0 format: a byte ``e`` of ``exponents`` stands for ``2 ** (e - 127)``.
+    """
     return values * torch.exp2(exponents.float() - 127).repeat_interleave(values.shape[-1] // exponents.shape[-1], -1)
 
 

@@ -30,8 +30,9 @@ from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.identity.weights import get_identity
 
-# A prefill caches its recurrent state at several positions of the prompt. An audit keeps copies of only this many, the latest,
-# because each takes megabytes of device memory. A later store hit for the prompt resumes from one of those.
+# The most recurrent (e.g. Mamba) states of one prompt that are copied for a KV correctness audit. A prefill caches such a state
+# at several positions, and each copy takes megabytes of device memory. Only the last ones are kept, because a later cache hit for
+# the prompt resumes from one of those.
 _MAX_CACHED_STATES = 2
 _UNREADABLE = "the KV pool cannot be read"
 
@@ -156,10 +157,10 @@ class _Audits:
         request.kvferry_reply = partial(self._finish_reply, order, reading, number)
 
     def _finish_reply(self, order: Order, reading: Reading | None, number: int, request: Any) -> None:
-        """Attach all pipeline stages' audit results to ``request``, which the router has sent to fetch them.
+        """Answer the router's request for KV audit results with the results of all pipeline stages.
 
-        The results may take several such requests. Only the first stage learns when all have been fetched and drops them then.
-        The other stages keep theirs until they expire.
+        The router may need several requests to fetch them all. After the last one, the first stage frees its results. The other
+        stages do not learn which request is the last, so they keep theirs until they expire.
         """
         if not (stages := self._stages.finish(number)):
             return

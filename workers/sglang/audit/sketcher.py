@@ -61,12 +61,18 @@ class Capture(NamedTuple):
 
 
 class Sketcher:
-    """Reads a prompt's KV from SGLang's buffers (``entries``), for an audit to hash and to reduce to random projections.
+    """Reads a prompt's KV from SGLang's buffers for an audit, which checks that the KV is correct.
 
-    ``window`` is the sliding window's length in tokens, and ``rank`` labels this rank's results.
+    The audit uses hashes to compare a copy with its source, and random projections to compare KV with a recomputation.
+
+    Args:
+        entries: SGLang's KV and state buffers.
+        window: The sliding window's length in tokens.
+        rank: The rank number to report with the results.
 
     Attributes:
-        skipped: The names of the target (non-draft) model's buffers that are only hashed, because they cannot be decoded.
+        skipped: The names of the buffers that are only hashed, because they cannot be converted to floats. A draft model's
+            buffers are not listed.
 
     Raises:
         ConfigError: The audit does not know how to find a prompt's data in one of the buffers.
@@ -117,7 +123,7 @@ class Sketcher:
         return Capture(prompt, (), copy_states(prompt, self._stored_states), is_arrival)
 
     def list_rows(self, capture: Capture) -> Iterator[Rows]:
-        """Yield the KV and state data in the snapshot ``capture`` that the audit hashes exactly, layer by layer."""
+        """Yield a snapshot's KV and recurrent states layer by layer, so that a correctness audit can hash their bytes."""
         for span in capture.spans:
             layer = span.layer
             yield Rows(
@@ -163,7 +169,10 @@ class Sketcher:
                 yield Pages(state.layer, (state.name,), first_head, self.block_tokens, blocks, values.numel(), read)
 
     def sketch(self, prompt: Prompt) -> Iterator[Part]:
-        """Compute and yield the random projections of a prompt's KV for all layers, blocking on the device for each."""
+        """Yield a compact summary (a random projection) of each layer of a prompt's KV, for an audit to compare.
+
+        Each summary is computed on the GPU, and the generator blocks until it is ready.
+        """
         for each in self.list_pages(self.capture(prompt, is_running=False)):
             values = project(each.read(0, len(each.blocks)))[:, :, 0].cpu().numpy()
             yield Part(each.layer, each.tensors[0], self.rank, each.first_head, each.block_tokens, each.blocks, values)

@@ -60,7 +60,7 @@ def stack_states(states: Iterable[StateLayer]) -> list[StateStack]:
 
 
 def copy_states(prompt: Prompt, stacks: Iterable[StateStack]) -> list[tuple[StateLayer, torch.Tensor]]:
-    """Copy a prompt's states, and return each layer that has any together with its copy."""
+    """Snapshot a prompt's recurrent states for an audit. Return a (layer, snapshot) pair for each layer that has a state."""
     copies: list[tuple[StateLayer, torch.Tensor]] = []
     items = {}
     for stack in stacks:

@@ -69,7 +69,10 @@ class Buffer(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A set of SGLang's buffers in which a request uses the same page or slot indices. ``kind`` is "kv" or a ``StateType``."""
+    """A group of SGLang's cache buffers that are indexed alike: a request has the same pages or slots in each of them.
+
+    ``kind`` is "kv" for the main KV cache. Otherwise it is SGLang's ``StateType`` for the extra state that they hold.
+    """
 
     kind: str
     buffers: list[Buffer]

@@ -33,7 +33,7 @@ class State(Enum):
     RECURRENT = auto()
     """A recurrent state, such as Mamba's. SGLang reports how it is sharded across ranks."""
     TAIL = auto()
-    """The last tokens of sparse attention, in a circular buffer per request. Its size can differ between instances."""
+    """A circular buffer in which sparse attention (DSA) keeps a request's latest tokens. Its size can vary by instance."""
     REPLICATED = auto()
 
 
@@ -107,7 +107,10 @@ class Groups:
         self.dtypes = ", ".join(sorted(set().union(*dtypes)))
 
     def list_state_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
-        """Return a request's blocks in each cache group other than the KV pages, given SGLang's state indices."""
+        """Return a request's block table for each extra cache group, such as sliding-window KV or recurrent state.
+
+        ``state_indices`` is SGLang's list of the request's positions in those caches.
+        """
         payloads = dict(zip(self._names[1:], state_indices or (), strict=False))
         tables = []
         for name in self._order[1:]:
@@ -119,7 +122,10 @@ class Groups:
 
 
 def describe_arrays(entry: Entry, geometry: Geometry) -> list[CacheArray]:
-    """Return a byte view of each buffer in ``entry``, with its TP sharding. Raises ConfigError for an unknown state type."""
+    """Return a byte view and the TP sharding of each buffer in ``entry``, a group of SGLang's KV or state buffers.
+
+    Raises ConfigError if kvferry does not support the group's SGLang ``StateType``.
+    """
     if (state := STATES.get(entry.kind)) is None:
         raise ConfigError(f"the kvferry transfer backend does not support {entry.kind} state", hint="Upgrade kvferry.")
     if state is State.RECURRENT:

@@ -122,14 +122,16 @@ class StageGather(Generic[T]):
             self._sends.append(self._group.send_object(value, 0, async_send=True, tag=_TAG))
         else:
             self._values[number] = [value]
-            # Drop the gather from _MAX_GATHERS calls ago. If it is still here, its request was aborted and will never finish it.
+            # An aborted request never calls finish() to collect its values. So that they do not leak, keep only those of the
+            # latest _MAX_GATHERS gathers.
             self._values.pop(number - _MAX_GATHERS, None)
         return number
 
     def finish(self, number: int) -> list[T]:
-        """Return all pipeline stages' values of gather ``number`` on the first stage, and an empty list on the others.
+        """Complete a gather across the pipeline stages. ``number`` is the ID that :meth:`start` returned for it.
 
-        All stages must have started this gather.
+        The first stage gets the values of all stages, and the others get an empty list. Every stage must already have called
+        :meth:`start`.
         """
         while number in self._values and self._num_received <= number:
             later = [self._group.recv_object(stage, tag=_TAG) for stage in range(1, self._group.world_size)]

@@ -1,4 +1,7 @@
-"""Patches that let an audit read a hand-off's metadata and stored recurrent states, before SGLang overwrites them."""
+"""Patches SGLang so that the KV audit, which checks that a prompt's KV is correct, can read short-lived data.
+
+The audit must read a hand-off's metadata and the stored recurrent states before SGLang overwrites them.
+"""
 
 from __future__ import annotations
 
@@ -67,10 +70,11 @@ def read_metadata(queue: Any, request: Any, index: int) -> dict[str, bytes]:
 def observe_stored_states(
     scheduler: Any, is_wanted: Callable[[Any], bool], callback: Callable[[Any, int, torch.Tensor, bool], None]
 ) -> None:
-    """Call ``callback(request, num_tokens, slot, is_arrival)`` for each recurrent state that a prefill caches or has loaded.
+    """Patch SGLang to report each recurrent (Mamba) state that a prefill caches or loads, so that it can be verified.
 
-    ``is_arrival`` is true for a state that was loaded from the store. The callback runs on the forward pass's device stream,
-    after the work that writes the state's slot.
+    The report is a call of ``callback(request, num_tokens, slot, is_arrival)``. ``slot`` is the state's index in SGLang's state
+    pool, and ``is_arrival`` is true if the state was loaded from the KV store. The callback runs on the forward pass's device
+    stream, after the work that writes the state.
     """
     from sglang.srt.mem_cache.kv.decl import STATE_PART
     from sglang.srt.mem_cache.unified_cache.component_type import ComponentType

@@ -18,9 +18,9 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 
-# The class name prefixes of the scheduler's routine input messages, which do not disturb audits. Any other message, such as a
-# cache flush or weight update, may need an idle scheduler. Before it is handled, the audits of finished requests are therefore
-# completed and their KV pages freed.
+# A finished request keeps its KV pages until its audit (a check of the KV's correctness) has read them. Scheduler messages whose
+# class names have these prefixes can be handled meanwhile. Any other, such as a cache flush or weight update, may need an idle
+# scheduler, so those audits are first completed and their pages freed.
 _ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
 _FREED = "the instance needed the request's memory before the audit had read it"
 
@@ -34,9 +34,10 @@ class PageReader(Protocol):
 
 
 class Holds:
-    """Keeps requests' pages allocated while audits read them, and advances the audits in each iteration of ``scheduler``.
+    """Keeps a request's KV pages allocated until an audit, which checks them for corruption, has read them.
 
-    All attention ranks must add the same requests.
+    The reading advances in each iteration of SGLang's ``scheduler``. All tensor-parallel attention ranks must :meth:`add` the
+    same requests, because they have to free pages in the same step.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -46,9 +47,9 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # The finished requests whose KV pages stay allocated because an audit still reads them. SGLang reports such pages as
-        # leaked unless their request is in a kind of list that it knows. So this list borrows the kind of SGLang's HiSparse
-        # offloading, which never runs together with audits.
+        # The finished requests whose KV pages stay allocated because an audit still reads them. SGLang's leak check accepts such
+        # pages only if their request is in a list with one of SGLang's own ListKind labels. The label of its HiSparse offloading
+        # is safe to borrow, because that feature never runs together with audits.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)
@@ -95,9 +96,9 @@ class Holds:
         return original(req, **options)
 
     def _free_memory(self, batch: Any) -> None:
-        """Abandon the audits of finished requests if memory is short.
+        """If KV memory is short, free the pages that finished requests keep only for a KV audit, and cancel those audits.
 
-        SGLang would otherwise retract or abort a running request.
+        SGLang would otherwise preempt or abort a running request.
         """
         if self._releases and lacks_memory(batch):
             for request in list(self._releases):

@@ -97,8 +97,8 @@ class SchedulerFeed:
         self._scheduler = scheduler
         self._rank: int | None = None
         self._log = FeedLog(has_copies=False)
-        # The API servers' subscriptions to cache updates that are waiting out their minimum interval between two updates. After
-        # the interval, a subscription is passed to the FeedLog, which answers it when the radix cache has changed.
+        # API servers subscribe to changes of the radix cache. To limit the rate of updates, each subscription waits in this list
+        # for its minimum interval. It then moves to ``_log``, which answers it once the cache has changed.
         self._resting: list[_Order] = []
         intercept(scheduler, "process_input_requests", self._process)
         if is_reporting_rank():

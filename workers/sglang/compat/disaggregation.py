@@ -138,8 +138,8 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
         return received
 
     def vote(list_transferred: Callable[[], dict[str, bool]]) -> dict[str, bool]:
-        # Call SGLang's original method first. As a side effect, it receives the earlier pipeline stages' votes on which failed
-        # requests' pages can be freed, and this stage combines those with its own.
+        # All pipeline stages must agree before a failed request's KV pages are freed. Call SGLang's original method first,
+        # because it also receives the earlier stages' votes, which are needed below.
         transferred = list_transferred()
         holds = list_holds()
         votes = reduce_to_min(scheduler, [int(is_quiescent(room)) for room in holds.values()])

@@ -32,7 +32,11 @@ _creating_queue: ContextVar[Any] = ContextVar("creating_queue")
 
 
 def add_transfer_backend(backend: str, get_class: Callable[[str], Any]) -> None:
-    """Add a choice of ``--disaggregation-transfer-backend``. ``get_class`` gets a value of SGLang's ``KVClassType``."""
+    """Register ``backend`` as a new value of SGLang's ``--disaggregation-transfer-backend`` option.
+
+    ``get_class`` returns the backend's class for a role, such as the KV sender or receiver. Its argument is the string value of
+    SGLang's ``KVClassType``.
+    """
 
     def get_kv_class(original: Callable[..., Any], transfer_backend: Enum, class_type: Enum) -> Any:
         return get_class(class_type.value) if transfer_backend.value == backend else original(transfer_backend, class_type)
@@ -67,7 +71,7 @@ def observe_other_backends(backend: str, callback: Callable[[Any, Any], None]) -
 
 
 def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
-    """Add a handler of ``/plugin_weight_update``."""
+    """Register ``handler`` under ``name`` as a way to load new weights through SGLang's ``/plugin_weight_update``."""
     target = "sglang.srt.platforms.interface.SRTPlatform.get_weight_update_handlers"
     HookRegistry.register(target, lambda handlers, _: handlers | {name: handler}, HookType.AFTER)
 

@@ -61,7 +61,11 @@ def send_withdrawal(manager: Any, name: str) -> None:
 
 
 def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
-    """Call ``callback(hand-off name, JSON reply)`` when a scheduler answers a call to make a running request's KV available."""
+    """Patch SGLang's API server to pass its schedulers' replies about request migration to ``callback``.
+
+    A reply says where another decode instance can fetch a running request's KV. The callback gets the name of the hand-off and
+    the reply as JSON.
+    """
 
     def dispatch(original: Callable[[Any], Any], /, message: Any) -> Any:
         text = _read(message)
@@ -79,14 +83,16 @@ def observe_orders(
     on_step: Callable[[bool], None],
     on_withdrawal: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Patch a scheduler to serve the API server's calls to make a running request's KV available to another instance.
+    """Patch SGLang's scheduler so that the API server can ask it to hand off the KV of a request that is migrating.
 
-    All attention ranks make the same callbacks.
+    The callbacks run identically on all attention ranks.
 
     Args:
-        on_order: Called with the hand-off's name, the request and ``may_wait``, and returns the reply. While ``may_wait`` is
-            true, it may return None to be called again in the scheduler's next iteration.
-        on_step: Called in each iteration, also during a pause. Its argument is true if the scheduler is about to shut down.
+        on_order: Handles one such call, and returns the reply for the API server. It gets the hand-off's ID, the request, and a
+            flag that says whether it may postpone the reply. To postpone, it returns None and is called again in the next
+            scheduler iteration.
+        on_step: Called in every scheduler iteration, even while generation is paused. Its argument is true if the scheduler is
+            about to shut down.
     """
     # When a request is to migrate, the API server asks this scheduler to make its KV available to the new instance. This list has
     # the calls that could not be answered yet, each with its retry count. They are retried in every iteration.
@@ -114,14 +120,13 @@ def observe_orders(
 
 
 class Suspensions:
-    """Suspends the decoding of the requests in ``offered`` while another instance fetches their KV and recurrent states.
+    """Pauses the decoding of migrating requests while another instance fetches their KV and recurrent states.
 
-    A suspended request is taken out of SGLang's running batch. It is put back briefly whenever the scheduler handles its input
-    messages, so that aborts and pauses find it.
+    ``offered`` is the live collection of those requests. They are taken out of SGLang's running batch. They are put back briefly
+    whenever the scheduler handles input messages, so that SGLang's abort and pause commands find them.
 
-    Create this object before calling :func:`observe_orders`, which starts the hand-offs and adds their requests to ``offered``.
-    Both wrap the scheduler's input handling, and the later patch runs first. A newly offered request is thus suspended in the
-    same iteration, before another step can change its state.
+    Create this object before calling :func:`observe_orders`, which starts the migrations. Both patch the scheduler's input
+    handling. This order pauses a request as soon as its migration starts, before another decode step can change its state.
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
@@ -140,9 +145,9 @@ class Suspensions:
         steps.finish_step(self._scheduler)
 
     def return_to(self, batch: Any) -> None:
-        """Put the requests that were suspended for a KV hand-off back into the running ``batch``, which must not be empty.
+        """Resume the requests that were suspended while another instance fetched their KV. Those fetches must have ended.
 
-        Their hand-offs must have ended.
+        The requests rejoin ``batch``, SGLang's running batch, which must not be empty.
         """
         if self._batch is not None:
             batch.merge_batch(self._batch)

@@ -52,7 +52,7 @@ def _patch(scheduler: Any) -> None:
 
 
 def _keep_rows(scheduler: Any, retract: Callable[..., Any], /, req: Any, **kwargs: Any) -> Any:
-    """Copy the routed experts of a request's output before a retraction frees its slots."""
+    """Save the MoE expert IDs chosen for a request's tokens before SGLang retracts it and frees their storage."""
     if req.return_routed_experts and req.kv.holds_kv:
         scheduler.batch_result_processor._maybe_collect_routed_experts(req)
         req.kvferry_kept_experts = req.routed_experts
@@ -94,14 +94,21 @@ class _CachedSlots:
         self._has_row = torch.zeros(num_slots, dtype=torch.bool, device=self._slots_by_request.device)
 
     def load(self, init_load_back: Callable[..., Any], /, params: Any) -> Any:
-        """Load a hit from host memory, and note that its slots have no record of routed experts."""
+        """Wrap SGLang's load of a HiCache hit from host to GPU memory, and mark the loaded tokens' MoE expert IDs as unknown.
+
+        SGLang records a token's experts only when it computes the token.
+        """
         num_resident = params.req.prefix_len
         if (loaded := init_load_back(params)) and loaded[0]:
             self._has_row.index_fill_(0, self._tree.path_device_indices(loaded[1])[num_resident:].long(), False)
         return loaded
 
     def match(self, prepare: Callable[..., None], req: Any, /, tree_cache: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Look up a request's prefix, and end the hit before the first token whose routed experts are requested and missing."""
+        """Look up a request in the prefix cache, and shorten the hit if it lacks MoE expert IDs that the request asks for.
+
+        KV that was loaded instead of computed has no expert IDs. The hit ends before the first token that needs them and has
+        none, so SGLang recomputes from there.
+        """
         if tree_cache is None or not req.return_routed_experts:
             prepare(req, tree_cache, *args, **kwargs)
             return
@@ -115,14 +122,14 @@ class _CachedSlots:
             prepare(req, tree_cache, *args, **kwargs)
 
     def insert(self, checkpoint: Callable[..., None], /, req: Any, *, up_to: int, **kwargs: Any) -> None:
-        """Insert a request's computed KV into the radix cache, and keep the record of each token's routed experts with its KV.
+        """Insert a request's KV into SGLang's radix cache without losing the MoE expert IDs that were recorded for its tokens.
 
-        SGLang records the experts by KV slot. If the cache already has some of the tokens, SGLang switches the request to the
-        cached slots, so this copies the request's records to those that have none.
+        SGLang records expert IDs by KV slot. If some tokens are already cached, it switches the request to the cached slots,
+        which may have no expert IDs. This method copies the request's IDs to those slots.
 
-        With the overlap scheduler, the step in flight has not recorded its experts yet. During a chunked prefill, the insertion
-        is therefore put off until the last chunk. For a finished request, the slot of the extra step that the overlap scheduler
-        runs after the last token is not marked as recorded.
+        With the overlap scheduler, the step in flight has not recorded its expert IDs yet. A chunked prefill is therefore
+        inserted only after its last chunk. That scheduler also runs one extra step after a request's last token, whose slot is
+        treated as having no expert IDs.
         """
         if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
             return

@@ -32,9 +32,10 @@ def count_model_heads(*, is_window: bool) -> int:
 
 
 def read_conv_sections() -> tuple[list[int], int]:
-    """Return the sizes of the separately sharded sections of a recurrent layer's convolution, and its channel axis.
+    """Return how tensor parallelism shards the convolution state of a recurrent layer, as (section sizes, channel axis).
 
-    The list is empty if SGLang does not name the sections, as for Mamba-2.
+    The state's channels consist of sections, each of which is split across the ranks on its own. The list of sizes is empty if
+    SGLang does not report them, as for Mamba-2.
     """
     from sglang.srt.configs.hybrid_arch import mambaish_config
 

@@ -77,7 +77,7 @@ class DecodeManager(Manager):
         return self.sizes.pp == 1 or (info is not None and info.sizes.pp == self.sizes.pp)
 
     def submit_prefill_recompute(self, receiver: Receiver, payload: dict[str, Any]) -> None:
-        """Have the prefill instance compute a request again that ``/pause_generation`` retracted."""
+        """Ask the prefill instance to recompute the KV of a request that SGLang's ``/pause_generation`` has preempted."""
         is_needed = isinstance(receiver, Receiver) and receiver.needs_recompute and receiver.conclude_state is None
         if is_needed and not any(self.position):
             address = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}"
@@ -186,9 +186,9 @@ class Receiver(Transfer, BaseKVReceiver):
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            # If the whole prompt is cached here, the hand-off is needed only for the first token, and transfers SGLang's padding
-            # page as a dummy. That page must go through host staging. kvferry checks an RDMA or NIXL connection by receiving
-            # known bytes into a destination page, and kernels could overwrite those in the padding page at any time.
+            # If the whole prompt is cached here, only the first token is needed, and SGLang's padding page serves as a dummy
+            # payload. Receive it through host memory, not directly by RDMA or NIXL. Those paths are verified by receiving a test
+            # pattern into a destination page, and kernels may overwrite the padding page at any time.
             is_padding = not len(kv_indices)
             pages = PADDING_PAGE if is_padding else kv_indices
             others = manager.list_other_blocks(state_indices)

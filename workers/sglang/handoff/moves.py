@@ -46,7 +46,10 @@ _POLL_SECONDS = 0.01
 
 
 class _Note(msgspec.Struct):
-    """The target instance's request for the KV of tokens ``start`` to ``end``, with that instance's PP and TP sizes."""
+    """A message in which a migrating request's new instance asks the old one for the KV of tokens ``start`` to ``end``.
+
+    ``pp_size`` and ``tp_size`` are those of the new instance.
+    """
 
     pp_size: int
     tp_size: int
@@ -64,8 +67,8 @@ class Moves:
         self._manager = manager
         self._queue = queue
         self._scheduler = queue.scheduler
-        # The sender of each request whose KV another instance may fetch. All attention ranks have the same requests in the same
-        # order.
+        # Maps each running request that may migrate to another decode instance to the object that sends its KV. All attention
+        # ranks have the same requests here, in the same order.
         self._senders: dict[Any, _Sender] = {}
         self._suspensions: compat.Suspensions | None = None
         self._can_move = self._prepare_caches()
@@ -98,10 +101,10 @@ class Moves:
         return True
 
     def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
-        """Make a running request's KV available to another instance, and return the JSON :class:`Offer` that locates it.
+        """Make a running request's KV available to the instance to which the request is migrating.
 
-        The offer lists no rank addresses if the KV cannot be sent. None means that the caller should try again after the next
-        step.
+        Returns an :class:`Offer` as JSON, with the addresses of the ranks to fetch the KV from, or with none if it cannot be
+        sent. If ``may_wait`` is set, it can instead return None, and the caller should retry after the next engine step.
         """
         manager = self._manager
         offer = Offer(name, is_suspended=self._suspensions is not None)
@@ -109,9 +112,10 @@ class Moves:
             self._suspensions.finish_step()
         if self._can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
-            # The new instance resumes from the tokens that the scheduler has sent to its API server, so the recurrent state must
-            # not include any later token. The scheduler may still hold some back, because of its stream interval or because they
-            # could start a stop string. In that case, try again after the next step, or offer no KV if the caller cannot wait.
+            # A migrating request resumes on its new instance from the tokens that this scheduler has output, so the recurrent
+            # state sent with it must include no later token. The scheduler may be delaying some tokens, because of its stream
+            # interval or because they could start a stop string. If so, try again after the next step, or migrate without KV if
+            # the caller cannot wait.
             is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
             if is_ahead and may_wait:
                 return None
@@ -213,9 +217,9 @@ class _Sender(Transfer):
         return note
 
     def _send(self, note: _Note) -> bool:
-        """Start sending the KV that the target instance has requested in ``note``, and return True.
+        """Start sending a migrating request's KV to its new instance, whose message ``note`` says which tokens it needs.
 
-        Returns False if this rank has nothing to send, because other ranks hold the same KV and send it.
+        Return whether a transfer was started. None is needed if other ranks hold the same KV and send it.
         """
         manager = self._manager
         self.num_tokens = note.end

@@ -45,10 +45,10 @@ _WARNING_SECONDS = 30.0
 
 
 class PrefillManager(Manager):
-    """A prefill rank's KV manager, which publishes the rank's address in the bootstrap server.
+    """A prefill rank's KV manager, which publishes the rank's address in SGLang's bootstrap server.
 
-    With pipeline parallelism, ``stages`` tracks the ``KVPoll`` state of each request's sender on all stages. Senders are
-    identified by sequence numbers from the counter ``numbers``.
+    With pipeline parallelism, SGLang polls only the first stage for a transfer's state. The attribute ``stages`` therefore
+    reports the other stages' states to the first.
     """
 
     role = Role.PREFILL
@@ -179,8 +179,8 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
             return
         if num_receivers := pairing.count_receivers(manager.position):
-            # Allow the hand-off's name, its bootstrap room, to be sent again. A request that /pause_generation preempts is
-            # prefilled again under the same room.
+            # The hand-off is named after SGLang's bootstrap_room ID. That name must be reusable, because a request that
+            # /pause_generation preempts is prefilled and sent again under the same ID.
             outgoing = manager.cache.send(
                 self._name, max(1, num_kv_indices), num_receivers=num_receivers, reusable=True, timeout=manager.timeout
             )

@@ -90,7 +90,10 @@ class IdleWaiter:
             run_when_idle(scheduler, self._wait)
 
     def watch(self, job: J) -> J:
-        """Let the idle scheduler sleep while ``job`` is pending, and wake it when the job has a result and when it ends."""
+        """Let SGLang's idle scheduler sleep instead of busy-polling the hand-off ``job``.
+
+        The scheduler is woken when success or failure is known, and when the job ends, which can be later if it has failed.
+        """
 
         def wake(_: object) -> None:
             if job.done():
@@ -136,9 +139,9 @@ class Manager(BaseKVManager):
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
         self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
         ranks = {"block_tokens": args.page_size, "tp_rank": parallel.attn_tp_rank, "tp_size": parallel.attn_tp_size}
-        # A cache that is not plain K and V is registered as groups of byte arrays, whose shapes peers compare array by array. Its
-        # KVSpec therefore has only placeholder dimensions. Byte arrays do not show their dtypes and page layouts, so those are
-        # added to the fingerprint that peers must match.
+        # A cache that is not plain K and V tensors is transferred as raw byte arrays, so the dimensions in its KVSpec are
+        # placeholders. Peers compare the arrays' shapes separately. To make them also reject a different dtype or page layout,
+        # add those to the model fingerprint.
         if self._groups:
             formats = ", ".join(
                 map(str, (args.kv_cache_dtype_str, args.kv_layout, args.swa_kv_cache_layout, self._groups.dtypes))

@@ -39,7 +39,10 @@ class _NamedTensors:
 
 
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
-    """Return the tensors of ``payload["handle"]`` for SGLang to load. If any tensor-parallel rank fails, all of them raise."""
+    """Fetch the weights that a trainer has published as ``payload["handle"]``, and return their tensors for SGLang to load.
+
+    If any tensor-parallel rank fails, all of them raise.
+    """
     share_failure = get_parallel().tp_group.all_gather_object
     try:
         tensors = _open(context, payload)

@@ -17,7 +17,10 @@ __all__ = ["WeightStatus"]
 
 
 class WeightStatus:
-    """Publishes and reads whether ``weight_version`` still describes the weights of the server at ``host`` and ``port``."""
+    """Lets SGLang's scheduler tell its HTTP process that ``weight_version`` no longer identifies the loaded weights.
+
+    ``host`` and ``port`` identify the SGLang server to which both processes belong.
+    """
 
     def __init__(self, host: str, port: int) -> None:
         self._server = host, port
@@ -32,7 +35,8 @@ class WeightStatus:
             self._flag.close()
         if in_session or stale_version is not None:
             self._flag = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            # Binding fails harmlessly if another rank of this server has already published the same status.
+            # The status is published by binding a Unix socket whose name encodes it. That fails harmlessly if another rank of
+            # this server has already published the same status.
             with suppress(OSError):
                 self._flag.bind(self._get_address(None if in_session else stale_version))
 

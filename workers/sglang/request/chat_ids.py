@@ -43,7 +43,11 @@ class ChatIds:
         self._is_finishing = bool(output["meta_info"].get("finish_reason"))
 
     def rewrite(self, event: str) -> str:
-        """Return a server-sent event with its token IDs added, or an empty string if it must wait for the next event."""
+        """Add token IDs to a chat stream's server-sent event, and return the text to send to the router now.
+
+        The event with the last generated text gives an empty string. It is returned later, together with the event that has the
+        finish reason.
+        """
         if '"choices":[{' in event:
             # Add prompt_token_ids only to the chat stream's first event, which is the one with the assistant role.
             if self._prompt is not None:

@@ -59,7 +59,8 @@ def label_request(request: Any, lora_manager: Any) -> None:
     A request with input embeddings gets a random key, because its token IDs do not determine its KV. SGLang does not cache its
     prefix, but a decode instance would still look it up, and offload its KV to the store under the token IDs.
     """
-    # Rewrite extra_key only once, although SGLang queues a request again after preempting it.
+    # SGLang queues a preempted request again. Its prefix cache key (extra_key) has then already been rewritten, and must not
+    # change a second time.
     if hasattr(request, "kvferry_adapter"):
         return
     request.kvferry_adapter = None

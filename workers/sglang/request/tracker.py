@@ -9,18 +9,20 @@ from kvferry.common.protocol.trails import Computation, Difference
 from kvferry.workers.resume.computation import find_model_difference
 
 TRAIL_KEY = "kvferry_computation"
-"""The key in ``custom_params`` that marks a resumable request.
+"""The key in SGLang's ``custom_params`` that marks a request as able to resume on another instance.
 
-Its value is the JSON of the ``Computation`` (weights, adapter, prompt and settings) that produced the request's output on a
-previous instance, or null. Under the same key, the scheduler reports the weights and adapter that it uses in SGLang's
-``customized_info``.
+Its value is null at first. For a resumed request, it is the JSON of the weights, adapter, prompt and settings (``Computation``)
+that produced the output so far.
+
+The scheduler also uses this key in the output's ``customized_info``, to report its own weights and adapter.
 """
 
 
 class ComputationReport(Struct, frozen=True):
-    """The weights, LoRA adapter and token limit with which a scheduler runs a request.
+    """An SGLang scheduler's report of the weights, LoRA adapter and token limit with which it runs a request.
 
-    If the scheduler refuses to resume the request, ``difference`` has the reason, such as a mismatch with its previous instance.
+    The scheduler may refuse to resume a request that started on another instance, for example because the two instances do not
+    match. ``difference`` then has the reason.
     """
 
     weights: str = ""

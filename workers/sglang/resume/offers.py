@@ -48,8 +48,8 @@ class Offers:
                         await asyncio.sleep(_POLL_SECONDS)
         finally:
             del self._answers[name]
-            # No scheduler has replied in time, so withdraw the call to make the request's KV available. A scheduler that acted on
-            # it later could pause the request's decoding for a transfer that will never happen.
+            # Cancel the export of the request's KV if no scheduler has replied in time. A scheduler that started it late could
+            # pause the request's decoding for a transfer that will never happen.
             if offer is None:
                 self.withdraw(name)
         return offer if offer and offer.addresses else None

@@ -84,7 +84,10 @@ class RequestCheck:
         self._media = None
 
     def note_report(self, meta_info: dict[str, Any], report: ComputationReport) -> None:
-        """Apply the scheduler's report of weights and adapter, which came with the output that ``meta_info`` describes."""
+        """Record which weights and LoRA adapter compute the request, or refuse to resume it if ``report`` shows a mismatch.
+
+        The scheduler sends ``report`` with a chunk of output, and ``meta_info`` is SGLang's metadata for that chunk.
+        """
         if report.difference:
             self._stream.refuse(report.difference)
             return
@@ -102,7 +105,8 @@ class RequestCheck:
     def get_computation(self, num_output_tokens: int) -> Computation:
         """Return the model and settings that produced output token number ``num_output_tokens``.
 
-        Until the scheduler has reported which weights it uses, the result names none, so no instance would resume from it.
+        Another instance may resume the stream only if its own match them. None can match until SGLang's scheduler has reported
+        which weights it uses, because the result does not identify the weights before then.
         """
         for start, computation in reversed(self._changes):
             if start <= num_output_tokens:

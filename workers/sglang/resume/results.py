@@ -1,4 +1,7 @@
-"""Records the results of SGLang's ``generate_request``, and replays the earlier ones of a resumed stream. Pure (no I/O)."""
+"""Records the output of SGLang's ``generate_request``, so that an interrupted stream can be resumed. Pure (no I/O).
+
+When a stream resumes, its earlier output is replayed to SGLang's tool and reasoning parsers.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,15 @@ Result = dict[str, Any]
 
 
 class Results:
-    """Records one sequence's ``generate_request`` results, and replays a resumed stream's earlier output to SGLang's parsers.
+    """Records a sequence's output so that another instance can resume it, and replays that output on the new instance.
 
-    The engine's results start at the first output token, even for a resumed stream. Each result has only its new text, tokens and
-    log probabilities if ``is_incremental``, and otherwise all so far.
+    The replay passes the earlier output through SGLang's tool-call and reasoning parsers.
 
-    SGLang merges the steps that pile up while its API server is busy, as it is during a replay. Its tool parsers drop the text
-    before a call if they get both in one result, so results are split again at the original step boundaries.
+    A *result* is one item that SGLang's ``generate_request`` yields. Results start at the first output token, even for a resumed
+    stream. If ``is_incremental``, each has only the new output, and otherwise all output so far.
+
+    While its API server is busy, as during a replay, SGLang merges several engine steps into one result. This class splits them
+    again, because SGLang's parsers drop the text before a tool call if both are in one result.
 
     Attributes:
         is_complete: Whether the previous instance had already finished the response, and all of it has been replayed.
@@ -65,7 +70,10 @@ class Results:
         return result
 
     def follow(self, result: Result) -> Iterator[Result]:
-        """Record the engine's next result, and yield the results for SGLang's parsers, starting with any replayed ones."""
+        """Record the engine's next output for a stream, and yield the outputs to pass to SGLang's response parsers.
+
+        If the stream was resumed from another instance, its earlier output is replayed first to restore the parsers' state.
+        """
         reason = self.keep_cache_hits(result)["meta_info"].get("finish_reason")
         if reason and reason["type"] == "abort":
             # SGLang has aborted the request. Report a mid-stream failure to the router only if the response already has output.

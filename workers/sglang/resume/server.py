@@ -136,10 +136,10 @@ class ServerAdapter:
         return not (path.endswith("/v1/responses") and getattr(responses, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
-        """Return the output so far of a request that does not stream, or None.
+        """Return a non-streaming request's output so far, for migration to another instance, or None if there is none.
 
-        It may lag: the API server gets such a request's tokens only in batches of 50, when its KV is made available to another
-        instance, and when it resumes.
+        The latest tokens may be missing. SGLang's scheduler sends them to the API server only every 50 tokens, when it offers the
+        request's KV to another instance, and when the request resumes.
         """
         if (state := self._find_state(stream)) is None or not state.output_ids:
             return None
@@ -249,9 +249,10 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
 
 
 def _is_client_id(rid: object, known: str) -> bool:
-    """Return whether the client chose the request ID ``rid``. ``known`` is the ID that the client saw in the response.
+    """Return whether the request ID ``rid`` was chosen by the client rather than by SGLang.
 
-    An ID that is already set comes from the client, except on the Responses API, where SGLang generates one ("resp_...").
+    Any ``rid`` other than None is the client's, except on the Responses API, where SGLang generates it. That API is recognized by
+    the prefix "resp_" of ``known``, the ID in the response.
     """
     return rid is not None and not known.startswith("resp_")
 

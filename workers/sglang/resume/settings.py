@@ -1,4 +1,8 @@
-"""Describes the settings that shape a response on this server, and gives a resumed request its earlier sampling settings."""
+"""Keeps a request's settings the same when its generation resumes on another SGLang server.
+
+It describes the settings that affect this server's output, for comparison with the other server's. It also gives a resumed
+request its original sampling settings.
+"""
 
 from __future__ import annotations
 

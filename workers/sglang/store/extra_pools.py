@@ -1,7 +1,8 @@
-"""Stores the pages of HiCache's additional host pools, such as sliding windows, recurrent states and sparse-attention indexers.
+"""Stores the pages of HiCache's additional host pools: sliding windows, recurrent states, sparse-attention indexers.
 
-They use store blocks of the same size as the main KV, and a page takes as many blocks as it needs. A stored page concatenates the
-data of a host's ranks, by head or else by rank. Stored data depends on that order and on the keys, so neither may change.
+A page is spread over as many of the store's fixed-size blocks as it needs. It holds the data of all ranks on a host, ordered by
+head if the pool is sharded by head, and otherwise by rank. Changing that order or the block keys would make existing stored pages
+unusable.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class ExtraPool:
         whole_bytes = self._pages.nbytes * self._share.num_parts
         self._blocks_per_page = -(-whole_bytes // self._block_bytes)
         self._start = self._pages.nbytes * self._share.part
-        # The rank with the last slice of a stored page also writes the zeros that pad the page to whole blocks.
+        # Several ranks may each write one part of a stored SGLang page. The page must fill a whole number of store blocks, so the
+        # rank with the last part pads it with zeros.
         is_last = self._share.part == self._share.num_parts - 1
         self._part_bytes = self._blocks_per_page * self._block_bytes - self._start if is_last else self._pages.nbytes
         index, size = locate_shard(self._share)
@@ -78,9 +80,10 @@ class ExtraPool:
         return num_read
 
     def _split(self, keys: Sequence[str], host_indices: Any) -> Iterator[tuple[Sequence[str], Indices, _Parts]]:
-        """Split ``keys`` into batches of bounded size, and yield (keys, host page numbers, zeroed copy buffer) for each.
+        """Split ``keys`` into batches, to limit the bytes in each call to the KV store.
 
-        All ranks split at the same points, because they write each batch's blocks together.
+        For each batch, yield its keys, their page indices in SGLang's host pool, and a zeroed staging buffer. All ranks must form
+        the same batches, because each writes its shard of the same stored blocks.
         """
         size = max(1, _MAX_CALL_BYTES // (self._blocks_per_page * self._block_bytes))
         pages = list_pages(self._pool, host_indices, len(keys))
@@ -97,9 +100,10 @@ def _name_dtypes(pool: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """Copies one rank's slice of several pages to or from store blocks.
+    """Copies one rank's share of HiCache pages to or from the KV store.
 
-    ``rows[i]`` has the rank's bytes of page ``i``, which lie at byte ``start`` of that page's concatenated blocks.
+    A stored page concatenates the shares of a host's ranks, and may span several store blocks. This rank's share begins at byte
+    ``start`` of each stored page. ``rows[i]`` is the local buffer for its share of page ``i``.
     """
 
     rows: Bytes
@@ -148,7 +152,10 @@ class _HeadPages:
 
 
 class _FlatPages:
-    """Copies the pages of a host pool that cannot be split by head, as SGLang's flat data pages of ``nbytes`` bytes each."""
+    """Copies whole pages to and from a HiCache host pool whose data cannot be split by KV head.
+
+    Each page is treated as an opaque array of ``nbytes`` bytes.
+    """
 
     def __init__(self, pool: Any) -> None:
         page = pool.get_dummy_flat_data_page()

@@ -28,14 +28,17 @@ class Sharding(Enum):
     """How tensor parallelism divides a host pool."""
 
     ATTENTION = auto()
-    """The host pool has attention data.
+    """The host pool holds the cache of attention layers.
 
-    If it holds K and V, it is sharded by KV head. Other data, such as an MLA latent, counts as identical on all tensor-parallel
-    ranks if the model's main KV pool is.
+    K and V tensors are sharded by KV head. Other data, such as an MLA latent, is treated as replicated across tensor-parallel
+    ranks if the model's main KV pool is replicated.
     """
     REPLICATED = auto()
     RECURRENT = auto()
-    """The pool has recurrent states, which are sharded by heads if SGLang describes their sharding."""
+    """The host pool holds recurrent states, such as Mamba's.
+
+    They are stored by head if SGLang reports how they are split across TP ranks. Otherwise each rank stores its own pages.
+    """
     PER_RANK = auto()
     """Each rank stores its own pages, which hit only at the same TP size. That is always safe, so unknown pools use it."""
 
@@ -64,11 +67,12 @@ def count_host_ranks(config: Any) -> int:
 
 
 def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share | None:
-    """Return which KV heads of each store block this rank writes, if ``num_ranks`` ranks store a HiCache host pool together.
+    """Return which KV heads this rank writes, if ``num_ranks`` ranks combine their HiCache pages into shared store blocks.
 
-    The result is None if the pool's pages cannot be divided by head among that many ranks. Its ``layout`` describes only how
-    heads are divided among ranks, and the other dimensions are placeholders. A pool that is identical on all ranks counts as one
-    head.
+    Returns None if the pages of ``pool`` cannot be divided by head among that many ranks. A pool that is identical on all ranks
+    is treated as having one head.
+
+    In the result's ``layout``, only the division of heads among ranks is meaningful. The other dimensions are placeholders.
     """
     sharding = POOLS.get(name, Sharding.PER_RANK)
     size = config.tp_size
@@ -123,7 +127,10 @@ class KVFormat:
         return self.build_spec(*locate_shard(share), share.num_parts)
 
     def list_shards(self, share: Share) -> list[KVSpec]:
-        """Return the specs under which earlier kvferry versions stored each rank's slice of a block, to convert that data."""
+        """Return the per-rank KV formats of earlier kvferry versions, so that the data that they stored can be converted.
+
+        Those versions stored each tensor-parallel rank's slice of a block separately.
+        """
         # A HiCache page consists of several memory ranges, such as one per layer. Earlier kvferry versions could not store pages
         # whose ranges differ in size, so such a pool has no old data to convert.
         if len({span[0].size for span in self.spans}) > 1:
@@ -132,9 +139,10 @@ class KVFormat:
         return [self.build_spec(first + part * share.num_copies, self.config.tp_size) for part in range(share.num_parts)]
 
     def build_spec(self, rank: int, size: int, num_parts: int = 1) -> KVSpec:
-        """Return the ``KVSpec`` for storing pages as TP rank ``rank`` at TP size ``size``.
+        """Return the format (``KVSpec``) in which TP rank ``rank`` of ``size`` stores its HiCache pages.
 
-        Each stored block combines the pages of ``num_parts`` actual ranks.
+        Ranks that share a store pool act as one merged rank, and ``rank`` and ``size`` then count merged ranks. ``num_parts`` is
+        the number of ranks whose pages make up one stored block.
         """
         config = self.config
         pool = self.pool

@@ -17,14 +17,15 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["KVPages", "count_rows", "list_pages", "view_heads", "view_host_pool", "view_states"]
 
-# The store's block size if HiCache's main host pool holds no data itself, as for DeepSeek V4. Stored keys depend on it.
+# For some models, such as DeepSeek V4, HiCache's main host pool holds no data. Each of its pages is then stored as a placeholder
+# of this many zero bytes. Do not change it, because the keys of stored blocks depend on it.
 _MARKER_BYTES = 64 << 10
 
 
 def count_rows(pool: Any) -> int:
-    """Return how often the head axis repeats in each contiguous part of a host pool's page, or 0 if the layout is unknown.
+    """Return ``rows`` such that each contiguous part of a HiCache host page has the shape ``[rows, KV heads, bytes]``.
 
-    Each repetition is a *row*, which has data of all this rank's KV heads.
+    For example, the ``layer_first`` layout has one row per token. Returns 0 if the layout is unknown.
     """
     # Treat the layout of any subclass of these host pools as unknown, because subclasses add quantization scales or rearrange
     # pages.
@@ -36,13 +37,15 @@ def count_rows(pool: Any) -> int:
 
 
 def view_host_pool(pool: Any) -> list[Bytes]:
-    """Return one view ``[pages, rows, bytes]`` for each contiguous part (span) of a HiCache host pool's pages.
+    """Return byte views of a HiCache host pool's memory, one for each contiguous part of a page.
 
-    A row has data of all this rank's heads. A pool that holds no data, and only allocates page numbers for other pools, gets one
-    span of zeros. Storing those zeros marks a page as present.
+    Each view has the shape ``[pages, rows, bytes]``, where a row spans all of this rank's KV heads.
+
+    Some pools hold no data, and only allocate page numbers for other pools. They get one view of zeros, which is stored just to
+    mark a page as present.
 
     Raises:
-        LayoutMismatchError: The spans are not evenly spaced, or are not all in the pool's buffers.
+        LayoutMismatchError: The pages have no constant stride, or lie outside the pool's buffers.
     """
     size = pool.page_size
     num_pages = pool.size // pool.page_size
@@ -72,9 +75,10 @@ def view_host_pool(pool: Any) -> list[Bytes]:
 
 
 def view_heads(pool: Any) -> list[Bytes]:
-    """View each contiguous part of a K/V host pool's pages as ``[pages, heads, rows, bytes]``.
+    """Return views of a HiCache host pool's KV that can be indexed by attention head.
 
-    If the position of the heads in the pool's layout is unknown, all data counts as one head.
+    A page may consist of several contiguous byte ranges, and each gets one view of shape ``[pages, heads, rows, bytes]``. A row
+    is a contiguous piece of one head's data. If the layout's head axis is unknown, all data counts as one head.
     """
     return [_move_heads(span, pool.head_num if count_rows(pool) else 1) for span in view_host_pool(pool)]
 

@@ -60,9 +60,12 @@ class SpanPages:
         return pages.view(torch.uint8)
 
     def sample(self, positions: range, first: int, seed: int) -> torch.Tensor:
-        """Return the IDs of the blocks that ``seed`` selects for the audit among the block table's ``positions``.
+        """Choose a pseudo-random sample of a request's KV blocks to audit, and return their block IDs.
 
-        ``first`` is the position of the first block of the audited token range.
+        Args:
+            positions: The indices in the request's block table to choose from.
+            first: The index in that table at which the audited token range starts.
+            seed: The seed of the random choice.
         """
         if positions not in self._samples:
             self._samples[positions] = self._upload([self.span.blocks[each - first] for each in choose_blocks(positions, seed)])
@@ -113,9 +116,9 @@ class Layer:
         return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
 
     def _describe_parts(self, pages: SpanPages, group: str, tensor: str, parts: Sequence[Part]) -> Rows:
-        """Describe how to hash the page of a recurrent state or circular buffer, with one hash per head.
+        """Describe how the audit hashes a page that holds a recurrent state or circular buffer, with one hash per head.
 
-        ``parts`` are byte ranges of the page that are each divided by head. A head's hash covers its bytes in all of them.
+        Each of ``parts`` is a byte range of the page with one equal slice per head. A head's hash covers its slice of every part.
         """
         heads = self._find_heads(parts[0].num_shards)
 
@@ -191,8 +194,8 @@ class AttentionLayer(Layer):
         if reach := group.blocks.window or group.blocks.chunk:
             self._group += f" over {reach} tokens"
         self._interleave = engine.parallel_config.cp_kv_cache_interleave_size if self._dcp_size > 1 else size
-        # If decode context parallelism spreads the tokens that would share one hash over several ranks, no rank can compute that
-        # hash. Each rank then hashes its own blocks whole.
+        # If a page cannot be read token by token, the audit hashes several tokens' KV together. Decode context parallelism may
+        # put those tokens on different ranks. In that case, each rank hashes its own blocks whole instead.
         if self._interleave % self._row_tokens:
             self._row_tokens = self._block_tokens
             self._heads = range(topology.rank, topology.rank + 1)
@@ -291,7 +294,10 @@ class AttentionLayer(Layer):
 def describe_layers(
     engine: VllmConfig, config: KVCacheConfig, caches: Mapping[str, torch.Tensor], topology: Topology
 ) -> list[list[Layer]]:
-    """Return, for each KV cache group, an audit reader for every layer that has its own KV cache on this rank."""
+    """Create the objects that read each layer's KV for correctness checks (audits), in one list per KV cache group.
+
+    Layers that have no KV cache of their own on this rank are left out.
+    """
     groups = read_cache_groups(config)
     layers: list[list[Layer]] = [[] for _ in groups]
     for info in read_layers(config, caches, engine.compilation_config.static_forward_context):

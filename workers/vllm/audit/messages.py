@@ -39,12 +39,13 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class SketchTask:
-    """Tells the ranks to start reading some token ranges (``spans``) of a request's KV for an audit in this step.
+    """Tells the ranks to start reading parts of a request's KV in this step, for an audit of its correctness.
 
     Attributes:
-        number: Identifies the task. A task without ``spans`` cancels the earlier one with its number.
-        seed: Selects the blocks to compare with a recomputation. Only the task of the prompt's last step has a seed.
-        is_urgent: Whether the task must end within the step, because the router cannot wait for its results.
+        number: The task's ID.
+        spans: The token ranges to read. If it is empty, this message cancels the earlier task with the same ID.
+        seed: The random seed that selects blocks to compare with recomputed KV. It is set only in the prefill's last step.
+        is_urgent: Whether the ranks must finish within this step, because the router cannot wait for later results.
     """
 
     number: int
@@ -56,13 +57,13 @@ class SketchTask:
 
 @dataclass(frozen=True, slots=True)
 class RankSketch:
-    """One rank's new results for an audit task.
+    """A rank's report to the scheduler of its new results for a KV audit task, such as hashes of the KV.
 
     Attributes:
-        weights: Identifies the rank's weights and the request's LoRA adapter. It is set only in the first report for the task of
-            the prompt's last step.
-        skipped: Descriptions of the kinds of KV that the rank cannot compare with a recomputation.
-        obstacle: Why the task has failed.
+        weights: Identifies the rank's weights and the request's LoRA adapter. It is sent only once, for the step that completes
+            the prompt.
+        skipped: Describes the kinds of KV that the rank cannot compare with a recomputation.
+        obstacle: Why the task has failed, or "" if it has not.
     """
 
     number: int

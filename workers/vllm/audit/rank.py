@@ -25,7 +25,10 @@ __all__ = ["RankSketcher"]
 
 @dataclass(slots=True)
 class _Running:
-    """An audit task with the job that reads its KV. It starts once its step has computed that KV."""
+    """An unfinished KV audit on this rank: the scheduler's instructions (``task``) and the ``job`` that reads the KV.
+
+    The audit starts once the engine has computed that KV.
+    """
 
     task: SketchTask
     job: Job
@@ -56,7 +59,8 @@ class RankSketcher:
         self._topology = topology
         self._weights = weights
         self._layers: list[list[Layer]] = []
-        # Whether the current engine step still has to do its share of the audit work, which is spread over many steps.
+        # An audit reads a request's KV to check that it is correct, a little in each engine step. This is true until the current
+        # step has done its part.
         self._is_due = False
         if is_rearranged(read_cache_groups(config)):
             report_off(OptionalFeature.AUDITS, "HiSparse rearranges the KV cache", is_expected=True)
@@ -69,7 +73,7 @@ class RankSketcher:
                 report_off(OptionalFeature.AUDITS, f"the KV cache cannot be read: {error!r}")
 
     def begin_step(self, tasks: Sequence[SketchTask], *, is_idle: bool) -> None:
-        """Start or cancel a step's audit tasks before its forward pass."""
+        """Before a forward pass, start or cancel hashing the KV that the scheduler has selected for a correctness audit."""
         for task in tasks:
             if task.spans:
                 self.tasks[task.number] = _Running(task, Job(self._topology.rank, next(iter(self._caches.values())).device))
@@ -83,9 +87,9 @@ class RankSketcher:
             self.sketch()
 
     def sketch(self) -> None:
-        """Do this step's share of the audit work, after its forward pass.
+        """Hash the next portion of the KV that the router wants to verify (audit). Call this after a step's forward pass.
 
-        This blocks on the device only for a task that must finish within the step.
+        The hashing is spread over several steps. This waits for the GPU only if an audit must finish within this step.
         """
         if not self._is_due:
             return

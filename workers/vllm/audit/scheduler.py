@@ -98,15 +98,18 @@ class _Audit:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the request has produced a token after its prompt, so that vLLM can no longer undo the prompt's last step."""
+        """Whether the audited prefill is final: the request has output a token, so vLLM cannot roll back its last step."""
         return self.is_complete and self.request.num_tokens > self.length
 
 
 class AuditScheduler:
-    """Plans the ranks' audit work and gathers its results. While nothing is audited, its methods return at once.
+    """Tells the ranks which KV to read for audits, which check that reused KV is correct, and gathers their results.
+
+    While no request is audited, its methods return at once.
 
     Args:
-        sibling_hands_off: Whether there is exactly one other connector, which performs the hand-offs.
+        sibling_hands_off: Whether vLLM runs exactly one other KV connector beside kvferry, and that one transfers KV from prefill
+            to decode.
         replay_tokens: The number of tokens at the end of a cache hit that vLLM runs again to rebuild a sliding window. vLLM does
             not rewrite their KV in other layers, so they still count as reused.
     """
@@ -134,7 +137,8 @@ class AuditScheduler:
         # A router fetches an audit's results by sending a further request. This maps the ID of each such request to the router's
         # instruction.
         self._collecting: dict[str, Order] = {}
-        # These audited requests have ended since the last step, and their last recurrent state has yet to be hashed.
+        # The KV audits of requests that have ended since the last engine step. The ranks must still hash each request's final
+        # recurrent (such as Mamba) state.
         self._responses: list[_Audit] = []
         self._kept: Keeper[_Audit] = Keeper()
         # Audit reports describe the engine's settings and hardware. Collect that description at start-up, because doing so at the
@@ -149,7 +153,10 @@ class AuditScheduler:
         return self._tasks.is_busy or bool(self._responses)
 
     def add_request(self, request: Request) -> None:
-        """Apply a router's audit instruction in a new request, if it has one, before vLLM queues the request."""
+        """If the router has marked a new request for a KV audit, start the action that it asks for.
+
+        In an audit, the router checks KV by comparing summaries of it, such as hashes. Call this before vLLM queues the request.
+        """
         params = request.kv_transfer_params
         if (order := read_order(params)) is None:
             return
@@ -196,7 +203,7 @@ class AuditScheduler:
             audit.is_own_load = True
 
     def plan(self, step: Step) -> tuple[SketchTask, ...]:
-        """Return the audit tasks that the ranks must start or cancel in a step."""
+        """Return the tasks that the ranks must start or cancel in ``step`` to hash requests' KV for the router to verify."""
         self._kept.expire()
         if not (self._running or self.is_busy):
             return ()

@@ -11,8 +11,9 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-# An audit hashes sliding windows and recurrent states at a prompt's last block boundary, and at this many boundaries before it.
-# That covers those at which the KV store saves them: the last two or, with a draft model, the second and third from last.
+# A hybrid model's sliding windows and recurrent states must be audited wherever the KV store may save them. The store uses a
+# prompt's last two block boundaries or, with a draft model, the second and third from last. So an audit hashes them at the last
+# boundary and at this many before it.
 _NUM_TAIL_UNITS = 2
 
 
@@ -27,12 +28,13 @@ def is_stored(group: Group) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class RequestBlocks:
-    """Selects the token ranges that an audit reads from a request's block tables, as they are in one step.
+    """A request's block tables in one scheduler step. Selects the token ranges whose KV a correctness audit reads.
 
     Attributes:
-        num_reused: The number of leading tokens whose KV the request got from a cache or a hand-off.
-        num_drafts: Number of last tokens whose KV a drafter may write again.
-        find_cached: Given a number of tokens and a group, returns the block in vLLM's prefix cache that ends there, or 0.
+        num_reused: The number of leading tokens whose KV came from a cache or a prefill instance.
+        num_drafts: The number of trailing tokens whose KV speculative decoding may overwrite.
+        find_cached: Given a prefix length in tokens and a KV cache group, returns the ID of that prefix's last block in vLLM's
+            prefix cache, or 0 if it is not cached.
     """
 
     groups: Groups
@@ -42,7 +44,10 @@ class RequestBlocks:
     find_cached: Callable[[int, int], int]
 
     def list_arrived(self, *, has_all_groups: bool) -> Iterator[Span]:
-        """Yield the loaded KV that must be hashed on arrival, because it changes or is freed before the prefill ends."""
+        """Yield the ranges of a request's loaded KV that a correctness audit must hash as soon as they arrive.
+
+        The engine overwrites or frees these ranges before the prefill ends.
+        """
         end = self.num_reused
         for number, group in enumerate(self.groups.members):
             if not (has_all_groups or is_stored(group)):
@@ -65,9 +70,9 @@ class RequestBlocks:
                 yield from self._locate(Purpose.DIGEST, number, range(_find_first_digested(group, length), length))
 
     def list_storable(self, start: int, end: int) -> Iterator[Span]:
-        """Yield the ranges to hash of the KV that the store may keep for the tokens [start, end).
+        """Yield the KV ranges of the tokens [start, end) that may be saved to the store, so that an audit can hash them.
 
-        They cover the tokens' full-attention KV, and the sliding windows and recurrent states near ``end``.
+        They cover all full-attention KV, but only the sliding windows and recurrent states near ``end``.
         """
         unit = count_unit_tokens(self.groups)
         boundaries = range((end // unit - _NUM_TAIL_UNITS) * unit, end + 1, unit)
@@ -81,13 +86,15 @@ class RequestBlocks:
                 yield from self._locate(Purpose.DIGEST, number, range(max(start, first), end))
 
     def list_sketched(self, length: int, step_end: int) -> Iterator[Span]:
-        """Yield the token ranges whose KV the audit compares with a recomputation of the prompt, which has ``length`` tokens.
+        """Yield the token ranges whose KV the audit compares with a recomputation of the prompt.
 
-        Circular buffers are left out, and so are the sliding windows that vLLM rebuilds inexactly after a cache hit.
+        KV cache groups that are circular buffers are skipped. So are sliding windows that vLLM rebuilds inexactly after a cache
+        hit.
 
-        ``step_end`` is the token position at which the prompt's last step ends, including any speculative tokens. It is needed
-        because vLLM saves the recurrent state after the prompt in the block table entry for ``step_end``, and the states after
-        the speculative tokens in the following entries.
+        Args:
+            length: The number of prompt tokens.
+            step_end: The token position at which the last prefill step ends, including speculative tokens. vLLM saves the
+                prompt's final recurrent state in the block for this position.
         """
         for number, group in enumerate(self.groups.members):
             if group.is_state:
@@ -103,7 +110,11 @@ class RequestBlocks:
             yield Span(purpose, number, range(num_tokens - 1, num_tokens), blocks, is_volatile=True)
 
     def _locate(self, purpose: Purpose, number: int, tokens: range, *, is_volatile: bool = False) -> Iterator[Span]:
-        """Yield each range of the given tokens whose KV blocks the request still has."""
+        """Find the blocks that hold the KV of ``tokens`` in cache group ``number``, so that an audit can read them.
+
+        Yield one Span for each contiguous range of tokens. Skip tokens whose blocks are gone, for example because they have left
+        a sliding window.
+        """
         if not tokens:
             return
         size = self.groups.members[number].block_tokens

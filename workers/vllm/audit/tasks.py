@@ -16,13 +16,13 @@ from kvferry.workers.vllm.store.messages import Adapter
 
 @dataclass(slots=True, eq=False)
 class Results:
-    """The audit results that the ranks have reported for one attempt to compute a request.
+    """The ranks' results of an audit, which checks a request's KV. They cover one attempt to compute the request.
 
     Attributes:
-        identity: The identity of the engine's weights when vLLM looked the request up in its prefix cache. The audit is cancelled
-            if the weights differ when the prompt is complete.
-        weights: Each rank's weights and adapter when the prompt was complete.
-        pending: The numbers of the unfinished tasks.
+        identity: Identifies the engine's weights at the request's prefix cache lookup. The audit is cancelled if they have
+            changed by the end of the prefill.
+        weights: Identifies each rank's weights and LoRA adapter at the end of the prefill.
+        pending: The IDs of the audit tasks that the ranks have not finished.
     """
 
     identity: WeightIdentity
@@ -42,9 +42,10 @@ class _Pending:
 
 
 class Tasks:
-    """Tracks the ranks' audit tasks, and holds their blocks.
+    """Tracks the KV reads (tasks) that the ranks perform for audits, and keeps vLLM from reusing those blocks meanwhile.
 
-    A cancelled task's blocks are released without waiting for the ranks, which only read them and whose results are then ignored.
+    A cancelled task's blocks are released without waiting for the ranks. That is safe, because the ranks only read the blocks and
+    their results are ignored.
     """
 
     def __init__(self, pool: BlockPool, num_ranks: int) -> None:
@@ -87,7 +88,10 @@ class Tasks:
         return tasks
 
     def apply(self, report: RankSketch, identity: WeightIdentity) -> None:
-        """Apply a rank's audit results. ``identity`` is that of the engine's current weights."""
+        """Add one rank's KV hashes to the results of their audit, a check that the engine's KV is correct.
+
+        ``identity`` identifies the engine's current weights. The audit is cancelled if they turn out to have changed.
+        """
         if (task := self._pending.get(report.number)) is None:
             return
         results = task.results

@@ -1,11 +1,11 @@
-"""Chooses the layout in which a rank presents its KV cache to the sidecar. Pure (no I/O).
+"""Chooses how a rank describes the memory layout of its KV cache to the sidecar. Pure (no I/O).
 
-A cache whose layers all hold keys and values, or latents, of one shape gets the layout of its tensor views. Any other cache
-has *opaque pages*: bytes at vLLM's offsets and strides, which are divided only between heads and only where those are contiguous.
+If all layers hold keys and values (or MLA latents) of one shape, the layout is taken from the cache's tensors. Any other cache is
+described as *opaque pages*, which are plain bytes at vLLM's offsets and strides. Such a page can be split only by head, and only
+if each head is contiguous.
 
-On CPUs, each head of a block holds all its keys, in an order that the attention kernel chooses, followed by all its values. Only
-whole blocks of equal size can therefore be transferred. The fingerprint, which peers compare before they share KV, records the
-kernel's order.
+On CPUs, the attention kernel reorders the keys within a block, so only whole blocks of equal size can be transferred. That order
+is part of the fingerprint that peers compare before they share KV.
 """
 
 from __future__ import annotations
@@ -47,9 +47,12 @@ class View:
 
 
 def layout_of(groups: Sequence[Sequence[View]], dtype: DType, *, latent: bool = False) -> Layout:
-    """Return the layout that matches each group's views, given in layer order.
+    """Infer the KV cache's memory layout from the offsets, shapes and strides of its layers' tensors.
 
-    Groups overlay the same memory and may have different numbers of layers. ``latent`` marks an MLA cache.
+    Args:
+        groups: For each KV cache group, its layers' tensor views in layer order. The groups share the same memory and may have
+            different numbers of layers.
+        latent: Whether this is an MLA cache.
 
     Raises:
         LayoutMismatchError: No supported layout matches.
@@ -129,13 +132,13 @@ class LayerCache:
 
 @dataclass(frozen=True, slots=True)
 class CacheFormat:
-    """How a rank's KV cache is transferred.
+    """Describes a rank's KV cache for transfers and storage.
 
     Attributes:
-        group_layers: For each KV cache group, the number of leading layers of ``layout`` that its blocks use.
-        traits: Phrases that this format adds to the KV fingerprint. They enter the keys of stored blocks, so they must not
-            change.
-        is_layerwise: Whether vLLM's layer hooks report each group's layers in the layout's order.
+        group_layers: The number of layers in each KV cache group. A group with n layers uses the first n layers of ``layout``.
+        traits: Strings that describe this format in the fingerprint, which decides whether two engines' KV is compatible. Do not
+            reword them, because the keys of stored blocks depend on them.
+        is_layerwise: Whether vLLM calls the connector's per-layer hooks in the order that each group's layers have in ``layout``.
     """
 
     layout: Layout
@@ -163,7 +166,10 @@ def choose_format(stages: Sequence[Sequence[LayerCache]], topology: Topology, to
 
 
 def describe_scales(layers: Sequence[LayerCache]) -> tuple[str, ...]:
-    """Return a clause for the fingerprint if any quantization scale differs from 1."""
+    """Describe the KV quantization scales for the model fingerprint, so that differently scaled KV is never shared.
+
+    The result is empty if all scales are 1.
+    """
     if all(scale == 1 for layer in layers for scale in layer.scales):
         return ()
     return (f"KV scales ({hash_values(*(str(layer.scales) for layer in layers))})",)
@@ -177,8 +183,8 @@ def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheForma
     format.
     """
     if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
-        # The layers' order in memory need not enter the fingerprint here. This cache's transfer layout lists its layers in model
-        # order, so peers match them correctly wherever vLLM has placed them.
+        # For this cache, transfers address the layers in model order, wherever vLLM has placed them in memory. Engines with
+        # different placements can thus share KV, so add nothing to the fingerprint that decides their compatibility.
         return ()
     groups = [list(group) for _, group in groupby(stages[0], lambda layer: layer.group)]
     actual = [[layer.name for layer in sorted(group, key=lambda layer: layer.view.offset)] for group in groups]
@@ -205,7 +211,7 @@ def merge_stages(stages: Sequence[Sequence[LayerCache]], is_block_major: bool) -
 
 
 def _cluster(layers: Sequence[LayerCache], key: Callable[[LayerCache], str]) -> list[LayerCache]:
-    """Reorder the layers so that those with the same key are adjacent, with the keys in order of first appearance."""
+    """Reorder the layers so that those with equal ``key(layer)`` are adjacent. Groups are in order of first appearance."""
     keys = [key(layer) for layer in layers]
     return sorted(layers, key=lambda layer: keys.index(key(layer)))
 

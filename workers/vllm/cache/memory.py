@@ -51,7 +51,10 @@ class CacheMemory:
         return self._starts[index] + int(tensor.storage_offset()) * tensor.itemsize
 
     def view(self, offset: int, stride: int, nbytes: int, num_rows: int) -> DevicePages:
-        """Return ``num_rows`` pages of ``nbytes`` bytes, which must lie in one allocation."""
+        """Return a view of ``num_rows`` KV cache pages, which start at byte ``offset`` and are ``stride`` bytes apart.
+
+        Each page has ``nbytes`` bytes. All of them must lie in the same allocation.
+        """
         index = bisect_right(self._starts, offset) - 1
         return PageArray(offset - self._starts[index], stride, nbytes).view(self.buffers[index], num_rows)
 

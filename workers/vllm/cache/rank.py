@@ -52,8 +52,8 @@ T = TypeVar("T")
 
 _FLOAT_TYPES = {f"torch.{dtype.value}": dtype for dtype in DType if dtype is not DType.UINT8}
 
-# The minimum size of a staging slot with the ``reshard`` setting. It keeps the sidecars' overhead per slot small. Little is
-# wasted, because only the last slot of a batch can be partly empty.
+# With the ``reshard`` setting, KV is sent packed into host buffers (staging slots) of at least this size. Large slots amortize
+# the sidecars' fixed cost per slot. They waste little, because all but the last slot of a batch are full.
 _MIN_SLOT_BYTES = 256 << 10
 _TOKENS_PER_SLOT = 16
 
@@ -127,9 +127,12 @@ class RankCache:
         return layout if is_layout_forced() else replace(layout, order=(Axis.LAYER, Axis.BLOCK, *layout.order[2:]))
 
     def describe_store(self, base: Fingerprint, share: Share) -> tuple[Fingerprint, tuple[ShardFormat, ...]]:
-        """Return the fingerprint of this rank's store pool, and the per-rank formats in which earlier releases stored its blocks.
+        """Return the fingerprint that identifies the model and KV format of this rank's stored blocks, and the legacy formats.
 
-        Call it after :meth:`build_fingerprint`, which reads the quantization scales.
+        Earlier kvferry releases stored each rank's blocks separately. The legacy formats give the layout and fingerprint that
+        they used for each rank.
+
+        Call this after :meth:`build_fingerprint`, which reads the quantization scales.
         """
         topology = self._topology
         stored = self._choose_stored_format()
@@ -419,14 +422,13 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
 
 
 def _group_by_head(slices: Sequence[StateSlice], shape: Sequence[int], tp_size: int, *, values_first: bool) -> tuple[Part, ...]:
-    """Convert vLLM's tensor-parallel slices of a Mamba-2 or gated delta net state into byte ranges sharded by head.
+    """Describe how a Mamba-2 or gated delta net state is split across tensor-parallel ranks, as byte ranges of heads.
 
-    ``slices`` must describe the three projections in the convolution state, followed by the recurrent state of ``shape``.
-    Otherwise the result is empty.
+    ``slices`` is vLLM's description of the split, which counts channels. Older vLLM releases provide none, so kvferry derives one
+    for them, which counts heads. Peers can exchange KV only if their descriptions match, so this converts channels to heads.
 
-    vLLM measures the slices in channels. Older vLLM releases declare no slices, and for them kvferry derives the sharding in
-    heads. The sharding enters the fingerprint that peers must match, so both cases must use heads for such releases to exchange
-    KV.
+    The result is empty unless there are four slices: three for the convolution state's projections, and then one for the
+    recurrent state, whose shape is ``shape``.
     """
     if len(slices) != 4 or len(shape) != 3:
         return ()

@@ -1,4 +1,4 @@
-"""The names of vLLM's connector API. Importing this runs the start-up check first, so that a missing one gets a clear error."""
+"""Re-exports vLLM's connector API, after checking the installed vLLM so that a missing symbol gives a clear error."""
 
 from __future__ import annotations
 
@@ -67,7 +67,10 @@ def describe_cache_access(path: DevicePath, *, gpudirect: bool) -> Any:
 
 
 def describe_hit_sources(host: int, disk: int, peers: int, objects: int) -> dict[Any, int]:
-    """Return the numbers of loaded tokens by vLLM's ``CacheHitSource``. Object storage is ``EXTERNAL_UNSPECIFIED``."""
+    """Return how many tokens were loaded from each storage tier, keyed by vLLM's ``CacheHitSource`` enum.
+
+    Tokens from object storage are reported as ``EXTERNAL_UNSPECIFIED``.
+    """
     from vllm.v1.metrics.cache_hit_source import CacheHitSource as Source
 
     counts = {Source.HOST: host, Source.DISK: disk, Source.P2P: peers, Source.EXTERNAL_UNSPECIFIED: objects}

@@ -1,4 +1,4 @@
-"""What the KV audit needs to know about vLLM's requests, pages and settings."""
+"""Accesses vLLM's internals for the KV audit, which compares a request's KV with its source or a recomputation."""
 
 from __future__ import annotations
 

@@ -47,8 +47,8 @@ _POLICIES = {
 KINDS = {name: policy for policy, names in _POLICIES.items() for name in names.split()}
 """The block allocation policy of each known spec or manager class, by class name."""
 
-# A KV cache manager that overrides any of these members may keep other tokens in its block table than its base class does, so it
-# cannot be treated like that base class.
+# These members of a vLLM KV cache manager decide which tokens a request's block table holds. If a subclass overrides one of them,
+# kvferry cannot assume that it allocates blocks as its base class does.
 _ALLOCATION_MEMBERS = frozenset(
     {"get_num_skipped_tokens", "remove_skipped_blocks", "max_num_blocks_per_req", "uses_slot_mapping"}
 )
@@ -61,16 +61,18 @@ _UNSPLIT_BLOCK_TOKENS = (16, 32, 64)
 
 @dataclass(frozen=True, slots=True)
 class CacheGroup:
-    """One KV cache group, as far as this pipeline stage holds it.
+    """The part of one vLLM KV cache group that this pipeline stage holds.
 
     Attributes:
-        blocks: Which of a prompt's blocks the group needs. Its ``block_tokens`` are those of one rank.
-        specs: vLLM's spec of each layer.
-        num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
+        blocks: Describes which of a prompt's blocks the group needs, such as all or a sliding window. Its block size counts only
+            the tokens on one rank.
+        specs: vLLM's KV cache spec of each layer.
+        num_held_back: How many of the prompt's last tokens a prefill instance must leave to the decode instance. For example,
+            decode must run the last token to get its logits, and a recurrent state cannot be rewound for that.
         is_dcp_sharded: Whether decode context parallelism divides the group's tokens among ranks.
-        is_replayed: Whether vLLM rebuilds the group's sliding window after a load that lacks it, by running the last
-            ``replay_tokens`` tokens again.
-        is_on_host: Whether its blocks are in a pool of their own in host memory.
+        is_replayed: Whether vLLM recomputes the last ``replay_tokens`` tokens to rebuild the group's sliding window if the loaded
+            KV lacks it.
+        is_on_host: Whether the group's blocks are in a separate pool in host memory.
     """
 
     blocks: Group
@@ -85,9 +87,12 @@ class CacheGroup:
 
 @dataclass(frozen=True, slots=True)
 class StateSlice:
-    """A rank's share of one component of a recurrent state: ``num_channels`` adjacent channels at each of the byte ``offsets``.
+    """Locates a TP rank's shard of one component of a recurrent state, such as Mamba's, within a KV cache page.
 
-    The component divides into at most ``max_shards`` shards. With more ranks than that, adjacent ranks hold the same shard.
+    Attributes:
+        offsets: The byte offset of each contiguous range of the shard. Each range holds ``num_channels`` channels.
+        max_shards: The most shards that the component can be split into. With more ranks than that, adjacent ranks hold the same
+            shard.
     """
 
     offsets: Sequence[int]

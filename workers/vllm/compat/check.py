@@ -134,7 +134,10 @@ def check_worker(worker: object) -> None:
 
 
 def loses_routed_experts(engine: VllmConfig) -> bool:
-    """Return whether loading external KV would corrupt the routed experts that this engine reports for each token."""
+    """Return whether loading KV through a connector would corrupt the MoE expert IDs that the engine returns per token.
+
+    That happens if ``enable_return_routed_experts`` is set and this vLLM version cannot combine it with external cache hits.
+    """
     is_enabled = getattr(getattr(engine, "aux_output_config", None), "enable_return_routed_experts", False)
     is_enabled = is_enabled or getattr(engine.model_config, "enable_return_routed_experts", False)
     return bool(is_enabled and find_missing(_ROUTED_EXPERTS))

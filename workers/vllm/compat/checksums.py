@@ -30,5 +30,5 @@ def skip_checksums(request: Request) -> None:
 
 
 def get_checksums(step: Step, request_id: str) -> bytes:
-    """Return the checksums of a prefill that has finished since the previous step, or nothing if vLLM has none."""
+    """Return vLLM's KV checksums for a request whose prefill finished just before ``step``, or empty bytes if it has none."""
     return bytes((step.kv_checksums_to_send or {}).get(request_id, b""))

@@ -62,7 +62,10 @@ def read_params(request: Request) -> dict[str, Any]:
 
 
 def describe_sampler(engine: VllmConfig, request: Request) -> list[object]:
-    """Return what shapes a request's first token besides its logits and ``SamplingParams``."""
+    """Return the settings outside ``SamplingParams`` that affect how a request's first token is sampled.
+
+    They must match for a decode instance to use the first token that the prefill instance sampled.
+    """
     from vllm import __version__
 
     traits: list[object] = [__version__, sorted(getattr(engine.model_config, "masked_token_ids", None) or ())]
@@ -131,7 +134,10 @@ def has_legacy_runner(engine: VllmConfig) -> bool:
 
 
 def check_runner(engine: VllmConfig, runner: Any) -> bool:
-    """Return whether the first-token patches fit a model runner. If they do not, report that the feature is off."""
+    """Return whether vLLM's model runner can be patched so that decode reuses the first token that prefill sampled.
+
+    If it cannot, report that this feature is off.
+    """
     has_batch = hasattr(getattr(runner, "input_batch", None), "add_request")
     fits = hasattr(runner, "sample_tokens") and (has_batch or not has_legacy_runner(engine))
     if not fits:
@@ -178,7 +184,10 @@ def _read_tokens(output: Any) -> dict[str, int]:
 
 
 class LegacyBatch:
-    """Adds the prefill instance's first token to new requests in the V1 model runner, which assumes they have no output."""
+    """Patches vLLM's V1 model runner so that a decode request starts with the token that its prefill instance sampled.
+
+    Without the patch, that runner assumes that a new request has no output tokens.
+    """
 
     def __init__(self, runner: Any) -> None:
         self._runner = runner

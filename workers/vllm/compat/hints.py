@@ -27,7 +27,10 @@ def read_retention_seconds(request: Request) -> float:
 
 
 def _read_leases(envelope: Any) -> dict[str, float]:
-    """Return the retention time in seconds of each lease in vLLM's ``KvHintsEnvelope``, with 0 for a lease that it ends."""
+    """Return for how many seconds a request's ``kv_hints`` ask to keep its prefix cached, by each hint's ``lease_id``.
+
+    A ``cpu.release`` hint sets the time to 0.
+    """
     leases: dict[str, float] = {}
     try:
         for action in envelope.actions if envelope and envelope.protocol_version == "0.1" else ():

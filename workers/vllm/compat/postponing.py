@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from kvferry.workers.vllm.compat.types import Request
 
-# The attributes from which a request derives ``skip_reading_external_kv``, with the values that make it false.
+# vLLM does not let a connector postpone a request whose ``skip_reading_external_kv`` is true. Setting these attributes of the
+# request to these values makes it false.
 _UNRESTRICTED = {"has_failed_kv_load": False, "prefix_cache_hit_limit": None}
 
 
@@ -37,7 +38,10 @@ class PostponedRequests:
             setattr(request, name, _UNRESTRICTED[name])
 
     def restore(self) -> None:
-        """Restore ``skip_reading_external_kv`` on the postponed requests, once the step has been scheduled."""
+        """Set vLLM's ``skip_reading_external_kv`` flag again on the requests where it was cleared to keep them waiting.
+
+        Call this once vLLM has scheduled the step.
+        """
         for request, restrictions in self._restrictions.values():
             for name, value in restrictions.items():
                 setattr(request, name, value)

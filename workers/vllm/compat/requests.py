@@ -168,7 +168,10 @@ def mark_checkpoint(request: Request, num_tokens: int, num_computed: int) -> Non
 
 
 def can_hold_back(request: Request, num_tokens: int) -> bool:
-    """Return whether the last ``num_tokens`` tokens can be removed from the prompt, which requires them to be text."""
+    """Return whether the prefill instance can leave the prompt's last ``num_tokens`` tokens to the decode instance.
+
+    They are then cut from the prefill's prompt, which is possible only for text, and not for media or embeddings.
+    """
     if not num_tokens:
         return True
     end = request.num_prompt_tokens - num_tokens

@@ -128,7 +128,10 @@ def is_streamed(params: Any) -> bool:
 
 
 def set_transfer_params(request: Any, edit: Callable[[dict[str, Any]], object], *, has_prompt_logprobs: bool = False) -> None:
-    """Edit an ``EngineCoreRequest``'s ``kv_transfer_params`` in a copy of its ``SamplingParams``, which samples may share."""
+    """Apply ``edit`` to the ``kv_transfer_params`` of an ``EngineCoreRequest``.
+
+    Its ``SamplingParams`` are copied first, because the child requests of a request with ``n`` above 1 may share them.
+    """
     params = request.sampling_params = copy.copy(request.sampling_params)
     params.extra_args = extra_args = dict(params.extra_args or {})
     extra_args["kv_transfer_params"] = transfer = dict(extra_args.get("kv_transfer_params") or {})
@@ -138,7 +141,10 @@ def set_transfer_params(request: Any, edit: Callable[[dict[str, Any]], object], 
 
 
 def add_extra_args(request: Any, values: dict[str, Any]) -> None:
-    """Add to an ``EngineCoreRequest``'s ``extra_args`` in a copy of its ``SamplingParams``, which samples may share."""
+    """Add ``values`` to the ``sampling_params.extra_args`` of an ``EngineCoreRequest``.
+
+    The ``SamplingParams`` are copied first, because the parallel samples of one prompt (``n > 1``) may share them.
+    """
     params = request.sampling_params = copy.copy(request.sampling_params)
     params.extra_args = (params.extra_args or {}) | values
 

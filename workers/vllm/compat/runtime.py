@@ -97,7 +97,7 @@ def is_default_quantization(model: Any) -> bool:
 
 
 def find_on_stack(class_name: str) -> Any:
-    """Return the innermost object of a class that has a method on the call stack, or None."""
+    """Search the call stack for the nearest caller whose ``self`` is a ``class_name``. Return that object, or None."""
     callers = (frame.f_locals.get("self") for frame, _ in walk_stack(inspect.currentframe()))
     return next((caller for caller in callers if any(base.__name__ == class_name for base in type(caller).__mro__)), None)
 
@@ -221,15 +221,18 @@ def can_repeat_step(engine: VllmConfig) -> bool:
 
 
 def has_load_plan(worker: Any) -> bool:
-    """Return whether the worker's weight transfer backend copies tensors straight into parameters (``use_load_plan``)."""
+    """Return whether vLLM's weight transfer backend runs with ``use_load_plan``.
+
+    Weight updates then write directly to the model's parameters, so kvferry cannot identify the new weights.
+    """
     return getattr(getattr(worker, "weight_transfer_engine", None), "_plan", None) is not None
 
 
 def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
-    """Call ``on_update`` whenever the engine core that is being created does something after which the weights may differ.
+    """Patch the ``EngineCore`` under construction to call ``on_update`` whenever the model's weights may change.
 
-    That includes resuming after a pause or sleep, during which a trainer may have written to shared memory, and loading an
-    adapter, which may replace one whose KV is in vLLM's prefix cache under the same name and path.
+    Resuming after a pause or sleep counts, because a trainer may have written the weights through shared memory. Loading a LoRA
+    adapter counts too, because it may replace one with the same name and path whose KV is still in the prefix cache.
     """
     if not hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
         return
@@ -251,7 +254,10 @@ def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:
-    """Wrap the method of a ``WorkerLoRAManager`` that reads an adapter's files."""
+    """Make vLLM's ``WorkerLoRAManager`` load each LoRA adapter through ``handler``.
+
+    The handler receives the original loading method and its arguments.
+    """
     intercept(manager, "_load_adapter", handler)
 
 
@@ -264,7 +270,10 @@ def watch_prefix_cache_resets(pool: BlockPool, handler: Handler) -> None:
 
 
 def _list_unobserved(engine: Any) -> tuple[str, ...]:
-    """Return the worker methods that may write to parameters directly, given the ``VllmConfig``."""
+    """Return the names of the vLLM worker methods that may change model weights without calling ``load_weights``.
+
+    ``engine`` is the ``VllmConfig``.
+    """
     extension = engine.parallel_config.worker_extension_cls
     members = inspect.getmembers(pkgutil.resolve_name(extension), inspect.isfunction) if extension else []
     return ("apply_model", "reset_weights", *(name for name, _ in members if not name.startswith("_")))

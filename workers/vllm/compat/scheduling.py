@@ -38,7 +38,7 @@ def is_running(request: Request) -> bool:
 
 
 def list_worker_reports(runner_output: Any) -> Iterator[Any]:
-    """Yield the worker metadata in a ``ModelRunnerOutput``, which a MultiConnector has for each of its children."""
+    """Yield each KV connector's worker metadata from a ``ModelRunnerOutput``, including those nested in a MultiConnector."""
     connector_output = runner_output.kv_connector_output
     pending = [connector_output.kv_connector_worker_meta] if connector_output else []
     while pending:
@@ -102,13 +102,14 @@ class Queues:
                 queue.remove_requests(requests)
 
     def put_first(self, request: Request, leader: Request) -> None:
-        """Put a dequeued request at the head of vLLM's waiting queue, or with priority scheduling just ahead of ``leader``.
+        """Queue ``request`` to run next. It is a helper request that sends the KV of ``leader``, which is migrating away.
 
-        ``leader`` is a request that migrates to another instance, and ``request`` is the prefill request that hands its KV off.
+        ``request`` must not be queued already. It goes to the head of vLLM's waiting queue, or just ahead of ``leader`` under
+        priority scheduling.
 
-        While ``leader`` is running, ``request`` can share its blocks, and so also goes ahead of the waiting requests that already
-        hold blocks. If ``leader`` is not running, ``request`` stays behind those. It might need their blocks, which they could
-        never free while it blocks the head of the queue.
+        It overtakes waiting requests that already hold KV blocks only if ``leader`` is running, because it can then share the
+        blocks of ``leader``. Otherwise it could deadlock: it might need their blocks, while they are stuck behind it in the
+        queue.
         """
         request.priority = leader.priority
         request.arrival_time = math.nextafter(leader.arrival_time, -math.inf)

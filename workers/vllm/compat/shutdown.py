@@ -36,9 +36,9 @@ _coordinator_mains: list[Callable[..., None]] = []
 
 
 def guard_launchers() -> None:
-    """Patch the launchers of ``vllm serve`` to create the shutdown gate before they start child processes.
+    """Patch the launchers of ``vllm serve``, so that all its processes defer SIGTERM while routers need the instance.
 
-    While the gate is closed, all of the instance's processes defer SIGTERM.
+    The processes wait on a shared object, the shutdown gate, which a patched launcher creates before it starts its children.
     """
     single = sys.modules.get("vllm.entrypoints.launchers.api_server.entry")
     if hasattr(single, "setup_server"):
@@ -56,10 +56,10 @@ def guard_launchers() -> None:
 
 
 def guard_api_server(num_servers: int) -> ShutdownGate:
-    """Delay this API server's SIGTERM, and return the shutdown gate after closing it.
+    """Make all of this vLLM instance's processes defer SIGTERM while routers still need the instance.
 
-    While the gate is closed, all of the instance's processes defer SIGTERM. Call this after vLLM has installed its signal
-    handlers.
+    Call this in the API server, after vLLM has installed its signal handlers. Return the ``ShutdownGate`` that controls when the
+    processes may stop.
     """
     gate = _ensure_gate()
     if num_servers > 1 and gate.owner == os.getpid():
@@ -71,7 +71,10 @@ def guard_api_server(num_servers: int) -> ShutdownGate:
 
 
 def guard_engine_core() -> None:
-    """Delay SIGTERM in the engine core that is being created, if it has its own process."""
+    """Make the vLLM engine core that is being created defer SIGTERM until routers no longer need this instance.
+
+    This does nothing unless the engine core has its own process.
+    """
     core = find_on_stack("EngineCoreProc")
     if core is None:
         return
@@ -92,7 +95,10 @@ def guard_engine_core() -> None:
 
 
 def guard_worker() -> None:
-    """Delay SIGTERM in the worker that is being created, if it has its own process."""
+    """Make the vLLM worker that is being created defer SIGTERM until routers no longer need the instance.
+
+    This does nothing unless the worker has its own process.
+    """
     if find_on_stack("WorkerProc") is not None:
         _guard_child()
 

@@ -36,5 +36,5 @@ def force_token(request: Request, token: int) -> None:
 
 
 def rewind(request: Request, num_tokens: int) -> None:
-    """Have vLLM compute all but the first ``num_tokens`` tokens of a request whose load has just ended."""
+    """Make vLLM keep only the first ``num_tokens`` tokens of a request's newly received KV, and recompute the rest."""
     request.num_computed_tokens = min(request.num_computed_tokens, num_tokens)

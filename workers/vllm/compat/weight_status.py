@@ -12,7 +12,7 @@ from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.identity.status import CoreStatus, WeightStatusMiddleware
 from kvferry.workers.vllm.identity.weights import EngineWeights
 
-# Both the engine core and the workers get a method of this name.
+# The name of the RPC method that kvferry adds to vLLM's engine core and workers, to query which weights are loaded.
 _METHOD = "kvferry_get_weight_status"
 
 
@@ -26,7 +26,10 @@ def serve_weight_status(weights: EngineWeights, *, accepts_any_version: bool) ->
 
 
 def add_weight_status(app: App, client: Any) -> App:
-    """Wrap the API server's application so that ``/health`` reports the weights, if the server can call its engine cores."""
+    """Wrap vLLM's ASGI ``app`` so that ``/health`` also reports the state of the model weights to routers.
+
+    Return ``app`` unchanged if vLLM's engine ``client`` has no way to query the engine cores.
+    """
     cores: Any = getattr(client, "engine_core", None)
     if not (hasattr(cores, "core_engines") and hasattr(cores, "_call_utility_async")):
         return app

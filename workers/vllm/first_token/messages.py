@@ -1,4 +1,7 @@
-"""The messages about first tokens that pass between instances, and between a scheduler and its ranks. Pure (no I/O)."""
+"""The messages that let decode reuse the first output token that prefill has sampled. Pure (no I/O).
+
+They pass between instances, and between a scheduler and its ranks.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +38,21 @@ class Sampled(msgspec.Struct, frozen=True):
 
 
 NO_TOKEN = msgspec.msgpack.encode(None)
-"""The hand-off metadata that says that a prefill has no usable first token.
+"""The metadata that a prefill rank sends with its KV when it has no usable first token for the decode instance.
 
-It is an encoded None, because the sidecar keeps the hand-off open until it gets non-empty metadata.
+It is a msgpack-encoded None instead of empty bytes, because the sidecar keeps the hand-off open until it gets non-empty metadata.
 """
 
 
 class StepTokens(NamedTuple):
-    """The scheduler's message to the ranks about one step's first tokens. Both fields are keyed by request ID.
+    """The scheduler's per-step message to the ranks that lets decode reuse the first token that prefill has sampled.
+
+    Both fields are keyed by request ID.
 
     Attributes:
-        settings: The digests of the sampling settings of the prefills whose tokens this step samples.
-        adopted: The first tokens that hand-offs have supplied, for the requests that run for the first time in this step.
+        settings: On a prefill instance, a hash of the sampling settings of each request whose first token this step samples. The
+            decode instance compares it with its own.
+        adopted: On a decode instance, the token that arrived with the KV, for each request that first runs in this step.
     """
 
     settings: dict[str, str]

@@ -1,6 +1,7 @@
-"""Sends the first tokens that a rank samples for prefills, and reports the tokens that arrive with its loads.
+"""Passes a request's first output token from the prefill rank that samples it to the decode instance, with the KV.
 
-The rank sends a token as soon as it is in host memory. Sending it through the scheduler would delay it until a later step.
+The prefill rank sends the token as soon as it is in host memory, because going through its scheduler would delay it until a later
+step. The decode rank reports the received token to its own scheduler.
 """
 
 from __future__ import annotations
@@ -18,14 +19,19 @@ from kvferry.workers.vllm.metadata import Load
 from kvferry.workers.vllm.topology import Topology
 
 Senders = Mapping[str, Callable[[bytes], None]]
-"""For each prefill, the thread-safe function that sets its hand-off's metadata. The hand-off cannot end without that call."""
+"""Maps each prefill request to a thread-safe function that sends its encoded first token along with its KV.
+
+The function must be called even if there is no token, because the hand-off cannot end until then.
+"""
 
 
 class RankTokens:
-    """Sends and receives the first tokens of the rank with vLLM's model ``runner``. The engine thread calls its methods.
+    """Passes each request's first output token from prefill to decode, along with its KV. Use it on the engine thread.
+
+    Each rank has one of these objects. ``runner`` is the rank's vLLM model runner.
 
     Attributes:
-        is_sender: Whether this rank's hand-offs carry the tokens. It is the rank whose output vLLM uses.
+        is_sender: Whether this rank sends the tokens. Only the rank whose sampler output vLLM uses does.
     """
 
     def __init__(self, engine: VllmConfig, groups: Groups, topology: Topology, runner: Any) -> None:
@@ -56,7 +62,7 @@ class RankTokens:
         self._settings = {} if tokens is None else tokens.settings
 
     def receive(self, arrivals: Iterable[tuple[Load, bytes]], adapters: Adapters | None) -> None:
-        """Record the first tokens in the metadata of loads that have succeeded."""
+        """Record each request's first output token, which the prefill instance sampled and sent along with the KV."""
         for load, metadata in arrivals:
             if not self._is_enabled:
                 self._received[load.request] = TokenOutcome.ENGINE

@@ -29,7 +29,8 @@ from kvferry.workers.vllm.resume.core import ResumedRequests
 class _Candidate:
     """A decode request whose hand-off may include the first token that the prefill instance sampled.
 
-    ``weights`` identifies this engine's weights when the hand-off was planned.
+    ``weights`` identifies this engine's weights when the hand-off was planned, so that a weight update since then can be
+    detected.
     """
 
     request: Request
@@ -61,7 +62,11 @@ class FirstTokens:
             intercept(self._scheduler, "update_from_output", self._finish_step)
 
     def plan_step(self, plan: StepPlan, step: Step) -> StepTokens | None:
-        """Track the loads that a step starts, and return the step's message to the ranks about first tokens, if it needs one."""
+        """Return what the ranks need in this step to hand off first output tokens from prefill to decode, or None.
+
+        Prefill ranks get digests of the sampling settings, and decode ranks get the tokens that hand-offs have supplied. This
+        also starts tracking the step's new KV loads, which may bring such tokens.
+        """
         for load in plan.loads:
             self._follow(load)
         if self._obstacle is not None or not (plan.prompts or self._adopted):
@@ -125,8 +130,8 @@ class FirstTokens:
             self._counts[self._obstacle] += 1
             return
         request = self._scheduler.requests.get(load.request)
-        # A request that has ended since its KV load was planned needs no first token. That can happen because vLLM can plan a
-        # load between two steps.
+        # vLLM can schedule a KV load between two steps, so the request may have ended since. It then does not need the first
+        # output token from the prefill instance.
         if request is None or request.is_finished():
             return
         obstacle = find_obstacle(request)

@@ -41,8 +41,8 @@ def find_obstacle(request: Request) -> TokenOutcome | None:
     if params.min_tokens:
         return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
-    # If the router audits this request's KV, it can verify a first token from the prefill instance only in the kind of audit that
-    # uses exact KV hashes. For any other audit, the decode instance samples that token itself.
+    # The router audits some requests to check that their KV is correct. Only an audit that compares exact KV hashes can verify a
+    # first token from the prefill instance. In any other audit, the decode instance samples that token itself.
     if order is not None and not order.wants_digests:
         return TokenOutcome.AUDIT
     return None

@@ -127,9 +127,9 @@ class TransferAgent(Runtime):
         super().change_fingerprint(fingerprint)
 
     def begin(self, plan: StepPlan) -> None:
-        """Start a step: offer the KV of its new prefills to decode instances, and withdraw the offers of aborted ones.
+        """Start an engine step: make the KV of its new prefills available to decode instances, and withdraw aborted ones.
 
-        This also tells prefill instances which of their KV this engine no longer needs, and which they must keep longer.
+        On a decode engine, this tells prefill instances which prompts' KV they can free, and which they must keep longer.
         """
         self._offers.begin(plan)
         for request in plan.failed:
@@ -163,10 +163,11 @@ class TransferAgent(Runtime):
             prefix.give_up()
 
     def note_step(self) -> None:
-        """Record a device event that marks the end of all earlier steps' kernels, before this step queues its own.
+        """Record a device event before this engine step queues its kernels, so that later KV transfers can overlap them.
 
-        A transfer that starts during the next step, and does not touch this step's blocks, waits only for that event and so can
-        overlap this step. Start this step's own loads first, because they need the previous event, which this call replaces.
+        A transfer that starts in the next step waits only for this event, unless it touches this step's blocks.
+
+        Call this after starting this step's own KV loads. They need the previous step's event, which this call replaces.
         """
         self._loads.note_step()
 
@@ -187,7 +188,7 @@ class TransferAgent(Runtime):
             self._loads.abort(late, DeadlineExceededError(f"split prefill timed out waiting {_LAYER_SECONDS:g} s for a layer"))
 
     def take_lost(self) -> tuple[BlockId, ...]:
-        """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete.
+        """Wait for a split prefill's KV transfer to end, and return the blocks that the model used but that never fully arrived.
 
         In a split prefill, the decode instance computes the end of a prompt while the KV of its prefix is still arriving.
         """
@@ -210,9 +211,10 @@ class TransferAgent(Runtime):
         return self._offers.end()
 
     def wait_for_loads(self) -> None:
-        """Wait briefly for pending KV, or for a prefill instance to say how much of a prompt it computes.
+        """Wait briefly for incoming KV or for a prefill instance's reply. Return at once if neither is pending.
 
-        This returns immediately if neither is pending.
+        A reply is pending when this decode instance shares a prompt's prefill, and has asked how many tokens the prefill instance
+        will compute.
         """
         queries = self.split and self.split.queries
         if (self._loads.is_pending or (queries and queries.pending)) and not (queries and queries.results):
@@ -227,7 +229,10 @@ class TransferAgent(Runtime):
         return self._loads.has_ended or self._offers.num_kept > 0
 
     def take_finished(self, finished: Collection[str]) -> FinishedTransfers:
-        """Return and clear the finished transfers. ``finished`` lists the requests that vLLM finished since the last call."""
+        """Return the KV sends and loads that have ended, and forget them so that each is reported only once.
+
+        ``finished`` has the IDs of the requests that vLLM has finished since the last call.
+        """
         if self.split is not None:
             self.split.queries.pending.difference_update(finished)
         return self._loads.take_finished(finished, self._offers.take_sent(finished))
@@ -254,5 +259,5 @@ class TransferAgent(Runtime):
         return link
 
     async def _get_load(self, _: Empty, __: rpc.Call) -> WorkerLoad:
-        """Tell a draining sidecar how many requests are unfinished, and how many finished ones still offer their KV."""
+        """Tell a draining sidecar how many requests are unfinished, and how many finished ones keep KV for a decode instance."""
         return WorkerLoad(self.num_requests, self._offers.num_kept)

@@ -53,11 +53,12 @@ class ChecksumOffer:
 
 
 def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], None]) -> Incoming:
-    """Return a transfer that fetches vLLM's KV checksums for ``load`` from the prefill instance, into its ``metadata``.
+    """Return a transfer that fetches the prefill instance's vLLM checksums for the KV that ``load`` has received.
 
-    The prefill instance offers the checksums as a second hand-off. This request does not wait for that hand-off to appear, so
-    that it fails at once if the prefill instance has checksums disabled. Start it only after the KV has arrived, when the second
-    hand-off is certain to exist if they are enabled.
+    The checksums arrive in the returned transfer's ``metadata``.
+
+    Start the transfer only after the KV has arrived, because the checksums may not exist before. It does not wait for them, so
+    that it fails at once if the prefill instance has checksums disabled.
     """
     source = load.source
     request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)

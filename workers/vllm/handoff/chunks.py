@@ -52,13 +52,13 @@ class _Attempt(NamedTuple):
 
 
 class StagingPlanner:
-    """Plans in the scheduler which blocks decode instances may read after each prefill step.
+    """Plans, in vLLM's scheduler, which KV blocks can be sent to decode instances after each prefill step.
 
-    It keeps extra references on those blocks until all ``num_ranks`` ranks have stopped reading them. A KV cache in the sidecar's
-    shared memory needs no such references.
+    It keeps vLLM from reusing those blocks until all ``num_ranks`` ranks of this engine have finished reading them. That is not
+    needed if the KV cache is in the sidecar's shared memory.
 
-    ``count_written`` returns how much of a starting request's cached prefix is no longer being written, and so can be sent early.
-    By default, the whole prefix is sent only after the current step.
+    ``count_written`` returns how much of a new request's prefix-cache hit is fully written, and so can be sent without waiting
+    for the current step. By default, all of the hit waits for that step.
     """
 
     def __init__(

@@ -40,24 +40,25 @@ class Work(Protocol):
 
 
 class DeviceCache:
-    """Prepares a rank's KV cache for transfers through pinned staging slots, or from GPU to GPU (a *direct path*).
+    """Prepares a rank's KV cache for transfers, either through a staging pool in pinned host memory or from GPU to GPU.
 
     Only the engine thread may use it.
 
-    ``memory`` is the cache, which has ``layout``. It may also be a flat uint8 tensor.
-
     Args:
-        create_packer: Given the staging pool's layout, returns the object that gathers slices of KV into slots for resharding.
-        is_packed: Whether ``layout`` describes only the staging slots, so that every hand-off must gather its KV slice by slice.
+        memory: The KV cache, which may be given as a flat uint8 tensor.
+        layout: The cache's layout, unless ``is_packed`` is set.
+        create_packer: Given the staging pool's layout, returns the packer, which gathers slices of KV into that pool for
+            resharding.
+        is_packed: Whether every hand-off must use the packer. ``layout`` then describes only the staging pool's blocks.
 
     Attributes:
-        pool_layout: The layout to announce to the sidecar, in which a block is a slot.
-        detail: Why sends are staged although GPUDirect was requested.
+        pool_layout: The staging pool's layout, which is announced to the sidecar.
+        detail: Why sends go through host memory although GPUDirect was requested.
         direct: The GPU-to-GPU transports, or None if the ``device_path`` setting is "staged".
         step_start: The device event recorded before the kernels of the latest non-empty step, if several steps can be in flight.
 
     Raises:
-        ConfigError: ``staging_bytes`` is too small, or a required direct path cannot work.
+        ConfigError: The ``staging_bytes`` setting is too small, or GPU-to-GPU transfers are required but cannot work.
     """
 
     direct: DirectPaths | None = None
@@ -96,7 +97,10 @@ class DeviceCache:
         self._holds: dict[int | LoadHold, Sequence[Work]] = {}
 
     def use(self, attachment: Attachment | None, socket_dir: Path | None) -> None:
-        """Move the staging pool into a sidecar's shared memory and pin it. With GPUDirect, export the KV cache to the sidecar."""
+        """Switch to a sidecar's shared memory for staging KV between the GPU and the network, and pin that memory.
+
+        With GPUDirect, also export the GPU's KV cache to the sidecar as a dma-buf.
+        """
         self.memory.in_place = None
         self.memory.use(attachment.arena.array if attachment else None)
         if self.direct is not None:
@@ -134,9 +138,10 @@ class DeviceCache:
         return self.packer
 
     def hold_until(self, hold: int | LoadHold, work: Sequence[Work]) -> None:
-        """Keep a set of KV blocks allocated until all copies and transfers in ``work`` have ended.
+        """Keep vLLM from reusing a set of KV blocks until all copies and transfers in ``work`` have ended.
 
-        ``hold`` is the ID of the scheduler's extra references on those blocks. The rank reports it once ``work`` has ended.
+        The scheduler has taken extra references on those blocks, under the ID ``hold``. Once ``work`` has ended, this rank
+        reports that ID, so that the scheduler can drop the references.
         """
         self._holds[hold] = work
 

@@ -73,8 +73,10 @@ class FinishedTransfers:
 class _Loading(Struct, eq=False):
     """The state of an incoming hand-off.
 
-    ``parts`` has one transfer for each shard of the rank's KV heads. ``prefix`` is set only if the current step waits for this KV
-    layer by layer (split prefill).
+    Attributes:
+        prefix: Set only in a split prefill, where this instance computes the rest of a prompt while the KV of its start arrives.
+            The current step then waits for that KV layer by layer.
+        parts: One transfer for each shard of the rank's KV heads.
     """
 
     load: Load
@@ -137,7 +139,11 @@ class Loads:
         return not self._ended.empty()
 
     def note_step(self) -> None:
-        """Record a device event before a non-empty step's kernels. Transfers that overlap the step wait only for this event."""
+        """Record a device event just before the kernels of a non-empty engine step are queued.
+
+        A KV transfer that may safely run in parallel with the step waits for this event, instead of waiting for the step to
+        finish.
+        """
         if self._cache is not None:
             self._cache.step_start = self._cache.copier.device.record_event()
 
@@ -167,9 +173,11 @@ class Loads:
             self._engine.run(self._fail, loading, error)
 
     def take_finished(self, finished: Collection[str], sent: set[RequestId]) -> FinishedTransfers:
-        """Abort the loads of ``finished`` requests, and return and clear the loads that have ended.
+        """Return the KV transfers that have ended since the last call.
 
-        ``sent`` lists the requests whose outgoing hand-offs have ended, and is passed through to the result.
+        Args:
+            finished: The requests that vLLM has finished. If one is still receiving KV, that transfer is aborted.
+            sent: The requests whose outgoing transfers have ended, which are included in the result.
         """
         for request in map(RequestId, finished):
             if (loading := self._loading.get(request)) is not None:
@@ -251,7 +259,7 @@ class Loads:
         plan = PackedCredits(self._cache.get_packer(), load, request, self._cache.memory.max_blocks)
         return [(plan, plan.sources)]
 
-    # --- callbacks that the hand-off engine runs ----------------------------------------------------------------------
+    # The following callbacks start, abort and finish KV loads. They are run by HandoffEngine, which transfers this rank's KV.
 
     def _begin(self, loading: _Loading, parts: list[Incoming]) -> None:
         if loading.error is not None:
@@ -294,9 +302,9 @@ class Loads:
         self._end(loading)
 
     def _hold(self, loading: _Loading, part: Incoming) -> None:
-        """Report a failed GPU-to-GPU load at once, and have its blocks kept allocated until the peer's writes have ended.
+        """Report a failed GPU-to-GPU KV load at once, but keep its blocks allocated until the peer has stopped writing them.
 
-        ``part`` is the transfer that has failed. A GPU-to-GPU load has no others, so the whole load ends with it.
+        Such a load consists of a single transfer, ``part``.
         """
         loading.error = loading.error or part.error
         loading.is_held = True

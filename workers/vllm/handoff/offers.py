@@ -40,7 +40,10 @@ _ZEROS = re.compile(b"\0+")
 
 
 class _Prefill(Struct, eq=False):
-    """One attempt to compute a prompt. ``offers`` has an outgoing hand-off for each shard of the rank's KV heads."""
+    """One attempt to prefill a prompt on this rank.
+
+    ``offers`` has its outgoing KV hand-off, or several if the ``max_tp_size`` setting splits the rank's KV heads into shards.
+    """
 
     prompt: Prompt
     promised: bytearray  # One flag per block, set if the block was made available to decode ranks before the prefill's last step.
@@ -57,7 +60,7 @@ class _Prefill(Struct, eq=False):
         return not self.num_open
 
     def list_unpromised(self, first: int = 0) -> list[tuple[int, int]]:
-        """Return the half-open ranges of block positions, from ``first`` on, that are not yet available to readers."""
+        """Return the [start, end) ranges of the prompt's blocks, from index ``first``, that decode ranks may not yet read."""
         return [run.span() for run in _ZEROS.finditer(self.promised, first)]
 
     def list_tables(self) -> Sequence[Sequence[BlockId]]:
@@ -93,14 +96,15 @@ class Offers:
         self._shards = shards
         self._keep_seconds = keep_seconds
         self._prefills: dict[RequestId, _Prefill] = {}
-        # The last prefill step of these requests has started, so vLLM will keep their blocks until they are reported as sent.
+        # The requests whose last prefill step has started. vLLM will not free their blocks until the connector reports that it
+        # has finished sending their KV.
         self._completed: set[RequestId] = set()
         # The requests that vLLM has finished, but whose KV decode instances can still fetch.
         self._finished: set[RequestId] = set()
         self._ending: list[_Prefill] = []  # The prefills whose last prompt tokens the current step computes.
         self._chunks: Sequence[Chunk] = ()
-        # The prefix cache hits of starting prefills whose blocks the current step may still write, for example for another
-        # request. Decode ranks may read them only after the step.
+        # Cached prefixes of new requests that decode ranks may read only after the current step. vLLM counts them as prefix cache
+        # hits, but the step may still be writing their blocks, for example for another request.
         self._prefixes: Sequence[Prefix] = ()
         # The prefills whose hand-offs have not ended, so that transfers may still read their blocks.
         self._open: dict[_Prefill, None] = {}
@@ -145,7 +149,10 @@ class Offers:
                 self._engine.run(self._sender.report_layer, out)
 
     def end(self) -> Copies:
-        """Report that the step's kernels are queued. Return the device-to-host copies that still read the step's blocks."""
+        """Tell the outgoing hand-offs that all GPU kernels of this engine step have been launched.
+
+        Return the device-to-host copies that are still reading the step's KV blocks.
+        """
         chunks = self._chunks
         ending = self._ending
         self._chunks = ()
@@ -171,7 +178,10 @@ class Offers:
             self._engine.run(self._withdraw, prefill)
 
     def take_sent(self, finished: Collection[str]) -> set[RequestId]:
-        """Return and clear the finished requests whose blocks no peer reads. ``finished`` lists the newly finished ones."""
+        """Return the finished requests whose KV blocks can be freed, because no decode instance is still to read them.
+
+        Each request is returned once. ``finished`` has the IDs of the requests that vLLM has finished since the last call.
+        """
         for request in map(RequestId, finished):
             if request in self._completed:
                 self._finished.add(request)
@@ -259,14 +269,14 @@ class Offers:
         for shard, out in enumerate(prefill.offers):
             blocks = self._shards.blocks(chunk.blocks, shard)
             if self._cache is None:
-                # The KV cache is in the sidecar's shared memory, so nothing has to be staged. For such a cache, `prefetch` copies
-                # nothing, and only tells the sidecar that the blocks are ready to send.
+                # The sidecar reads this KV cache directly from shared memory. Despite its name, `prefetch` then copies nothing,
+                # and only tells the sidecar that the blocks are ready to send.
                 self._sender.prefetch(out, chunk.first, blocks, after, [])
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
 
     def _promise_rest(self, prefill: _Prefill, after: DeviceEvent | None) -> None:
-        """Let decode ranks read a prompt's remaining blocks, which its last prefill step completes."""
+        """In a prompt's last prefill step, make the blocks that were not yet announced available to decode ranks."""
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
@@ -276,10 +286,10 @@ class Offers:
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # If earlier chunks of the prompt are ready to send, hide the last chunk from the sidecar until it is computed.
-                # The sidecar could otherwise batch all chunks into one GPU-to-host copy, which would have to wait for this step.
-                # That cannot happen if the decode rank reshards the KV (needs_pieces), because it requests chunks separately.
-                # Such a rank is told at once, so that it can plan the transfer while the step runs.
+                # In a chunked prefill, tell the sidecar about the last chunk only once it is computed. The sidecar could
+                # otherwise batch it with earlier chunks into one GPU-to-host copy, which would delay those until this step ends.
+                # The exception is a decode rank with a different KV sharding (needs_pieces). It requests each chunk separately,
+                # and early notice lets it plan the transfer during the step.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 

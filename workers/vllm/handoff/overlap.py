@@ -1,9 +1,11 @@
-"""Decides which hand-offs and store reads may write their blocks while the previous step still runs. Pure (no I/O).
+"""Decides which KV loads may write their GPU blocks while the previous engine step still runs. Pure (no I/O).
 
-A load must wait for every queued kernel that uses its blocks. With asynchronous scheduling, the queue holds a whole step. But
-vLLM frees a step's blocks only once it has that step's output, so the step in flight cannot use a load's newly allocated blocks.
-The load must still wait for the steps before that one, because a draft model's kernels can run after vLLM has received their
-step's output and freed its blocks.
+A load, from a prefill instance or from the store, must not overwrite blocks that a queued kernel still uses. With asynchronous
+scheduling, waiting for all queued kernels would cost a whole step.
+
+The load need not wait for the step in flight. vLLM frees that step's blocks only once it has the step's output, so it cannot have
+given them to the load. The load must still wait for earlier steps, because their draft-model kernels can run after vLLM has freed
+their blocks.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ __all__ = ["OverlapPlanner"]
 class OverlapPlanner:
     """Marks the KV loads that may write their blocks while the previous engine step is still running.
 
-    ``has_fenced_step`` returns whether the last non-empty step is still in flight, and vLLM defers freeing its blocks until it
-    ends. Only then are a load's newly allocated blocks certain to be unused by that step.
+    That is safe only if the running step cannot be using a load's newly allocated blocks. The callback ``has_fenced_step`` checks
+    this. It returns True if a step is running and vLLM will free none of that step's blocks until it ends.
     """
 
     def __init__(self, has_fenced_step: Callable[[], bool]) -> None:
@@ -30,7 +32,10 @@ class OverlapPlanner:
         self._zeroed: set[int] = set()
 
     def extend(self, plan: StepPlan, step: Step) -> StepPlan:
-        """Mark the loads of a step's plan that need not wait for the previous step. Call this for every step."""
+        """Return ``plan`` with a mark on each KV load that may start while the previous engine step still runs.
+
+        Call this for every step, because it also tracks the blocks that vLLM is about to zero. Loads into those must wait.
+        """
         self._zeroed.update(getattr(step, "new_block_ids_to_zero", None) or ())
         if plan.loads and self._has_fenced_step():
             loads = (replace(load, overlaps_step=self._zeroed.isdisjoint(load.blocks)) for load in plan.loads)

@@ -29,20 +29,20 @@ _RENEWALS_PER_LEASE = 4
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The prefill instance that has a prompt's KV.
+    """The prefill instance from which a decode request gets its prompt's KV.
 
     Attributes:
-        engine: Its engine ID.
+        engine: The instance's engine ID.
         addresses: The HOST:PORT of ConnectorService for each rank. Ranks that share a sidecar repeat its address.
         name: The transfer ID.
         early: Whether the prefill may not have started yet.
-        tokens: The number of leading tokens that it computes if the decode instance computes the rest, or 0 for the whole prompt.
-        may_share: Whether it may compute only part of the prompt, so that the decode instance must ask it how much.
-        pp_size: Number of pipeline stages. ``addresses`` lists one stage after another.
+        tokens: How many leading prompt tokens the instance computes, leaving the rest to the decode instance. 0 means all.
+        may_share: Whether the instance may compute only part of the prompt, so that the decode instance must ask how much.
+        pp_size: The number of pipeline stages, times the prefill-context-parallel size if ``sharding`` is set. ``addresses``
+            lists one stage after another.
         dp_rank: The engine's data-parallel rank, if its API server has several engines.
-        sharding: How it divides KV among its ranks, if its KV must be resharded slice by slice. ``pp_size`` is then multiplied by
-            its prefill-context-parallel size.
-        num_outputs: For a request that resumes a stream, the number of output tokens whose KV it has besides the prompt's.
+        sharding: How the instance divides KV among its ranks. It is set only if the KV must be repacked for the decode ranks.
+        num_outputs: For a request that resumes a stream, the number of output tokens whose KV the instance also has.
     """
 
     engine: str

@@ -19,17 +19,23 @@ from kvferry.workers.vllm.compat.types import Request, Step
 
 
 class Written(NamedTuple):
-    """How many leading tokens of a prompt had their final KV before the previous step, and how many before the current one."""
+    """How many leading tokens of a prompt have KV that can be sent without waiting for the engine steps in flight.
+
+    Attributes:
+        before_previous: The tokens whose KV was written before the previous step, which may still be running.
+        before_current: The tokens whose KV is complete once the previous step has ended.
+    """
 
     before_previous: int = 0
     before_current: int = 0
 
 
 class _Write(NamedTuple):
-    """Records that an engine step writes one request's KV from token ``first`` on.
+    """Records that an engine step writes a request's KV from token position ``first`` on, so that KV cannot be sent yet.
 
-    Another prompt shares the written blocks through the prefix cache if its block hash number ``hash_index`` equals
-    ``block_hash``. If ``block_hash`` is None, every prompt is assumed to share them.
+    Another request can get a prefix cache hit on these unfinished blocks. To detect that, ``block_hash`` is vLLM's prefix hash of
+    the first written block, and ``hash_index`` is its index in the request's list of hashes. A ``block_hash`` of None matches
+    every request.
     """
 
     first: int
@@ -41,12 +47,12 @@ _ANYTHING = (_Write(0),)
 
 
 class StepWrites:
-    """Tracks which KV blocks the last two non-empty steps write, so that a hand-off does not send them before they are filled.
+    """Tracks which KV blocks the last two non-empty engine steps write, so that no block is sent before it is filled.
 
     ``hash_tokens`` is the number of tokens that each of vLLM's block hashes covers.
 
-    If ``follows_all_steps`` is false, steps are inspected only while a prefill awaits a hand-off, and all others are assumed to
-    write any block. That saves work on an engine that seldom prefills.
+    An engine that seldom prefills can save work by setting ``follows_all_steps`` to False. Steps are then tracked only while some
+    request has KV to send. For safety, an untracked step is assumed to write every block.
     """
 
     def __init__(self, hash_tokens: int, *, follows_all_steps: bool, has_siblings: bool = False) -> None:
@@ -57,7 +63,10 @@ class StepWrites:
         self._current: Sequence[_Write] = _ANYTHING
 
     def note_step(self, step: Step, requests: Mapping[RequestId, Request], *, has_prefills: bool) -> None:
-        """Record a step that has just been scheduled. Call this for every step."""
+        """Record which KV blocks a newly scheduled step will write, so that no hand-off sends them before they are filled.
+
+        Call this for every step.
+        """
         if not step.total_num_scheduled_tokens:
             return
         self._previous = self._current
@@ -67,9 +76,11 @@ class StepWrites:
             self._current = self._list_writes(step, requests)
 
     def count_written(self, request: Request) -> Written:
-        """Return how many tokens of a new request's prefix cache hit are already computed, and so can be sent early.
+        """Return how many tokens of a new request's prefix cache hit already have their KV, and so can be sent early.
 
-        The result has two counts: the tokens whose KV was complete before the previous step, and before the current step.
+        vLLM counts a block as cached once it has scheduled the step that fills it, but the last two steps may not have finished.
+        The result therefore has two counts: the tokens computed before the previous step, and those computed before the current
+        step.
         """
         before_current = _find_first_write(request, self._current, request.num_computed_tokens)
         return Written(_find_first_write(request, self._previous, before_current), before_current)
@@ -98,7 +109,7 @@ class StepWrites:
 
 
 def _find_first_write(request: Request, writes: Sequence[_Write], end: int) -> int:
-    """Return how many of ``request``'s leading tokens, up to ``end``, have KV that none of the pending ``writes`` changes."""
+    """Return the first token of ``request`` whose KV a pending engine step may write, or ``end`` if that is earlier."""
     hashes = request.block_hashes
     for first, index, block_hash in writes:
         if first < end and (block_hash is None or (index < len(hashes) and hashes[index] == block_hash)):

@@ -121,7 +121,8 @@ class Checkpoints:
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
-        # The checkpoints loaded so far, keyed by the hash of their files, to detect different files that have the same hash.
+        # The checkpoints loaded so far, by hash. The hash covers only samples of the files, so a reload checks here whether a
+        # different checkpoint had the same hash.
         self._loaded: dict[str, _Checkpoint] = {}
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)

@@ -42,14 +42,18 @@ class WeightLabels:
         self._exported: WeightIdentity | None = None
 
     def identify_copy(self) -> WeightIdentity | None:
-        """Return the identity of weights that were copied from a peer at start-up, or None if they were not copied.
+        """Return the identity of the model weights if vLLM copied them from a running peer at start-up, or else None.
 
-        Raises ConfigError if the peer's label does not match them.
+        The peer supplies that identity, with a checksum of its weights. Raises ConfigError if it supplies none, or if its
+        checksum or model config differs from this engine's.
         """
         return self._read_label().identity if model_share.is_copied(self._worker) else None
 
     def export(self, identity: WeightIdentity) -> None:
-        """Attach ``identity`` to the current weights, if peers can copy them."""
+        """Label the current weights with ``identity``, so that engines that copy them from this one can share KV with it.
+
+        Do nothing unless vLLM offers the weights to peers for ``--load-format model_share``.
+        """
         if identity == self._exported or not model_share.is_exported(self._worker):
             return
         self._exported = identity

@@ -66,9 +66,9 @@ def build_fingerprint(
 
 
 def hash_model_settings(base: Fingerprint, engine: Any) -> str:
-    """Identify all that determines a model's output besides its tensors. ``base`` is the fingerprint of its config.json.
+    """Hash the settings that affect a model's output. ``base`` is the fingerprint of the model's config.json.
 
-    Unlike a fingerprint, this leaves out how the KV is arranged: the block size, the attention backend and the parallelism.
+    The hash covers neither the weights nor how the KV is arranged (block size, attention backend and parallelism).
     """
     model = engine.model_config
     traits = [base.revision, base.dtype, _quantization(base, model), *_setting_traits(base, engine, ())]

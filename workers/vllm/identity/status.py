@@ -37,11 +37,16 @@ class CoreStatus:
         self._weights = weights
         self._read_ranks = read_ranks
         self._status = WeightStatus(accepts_any_version=accepts_any_version)
-        self._sequences: tuple[int, ...] | None = None  # Those of the ranks' reports when the status was last read.
+        # Each rank increments a counter when its weights change. These were the counters when the status was last refreshed. None
+        # forces a refresh.
+        self._sequences: tuple[int, ...] | None = None
         self._has_rpc_failed = False
 
     def run_rpc(self, collective_rpc: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run an operator's call to the ranks, which may change their weights."""
+        """Run a ``collective_rpc`` that an operator has requested, and invalidate the cached status of the model's weights.
+
+        Any such call may change the weights.
+        """
         self._sequences = None
         self._has_rpc_failed = True
         result = collective_rpc(*args, **kwargs)
@@ -49,7 +54,7 @@ class CoreStatus:
         return result
 
     def read(self) -> str:
-        """Return the encoded status."""
+        """Return the status of the engine's model weights, encoded for the ``/health`` response that routers read."""
         if self._sequences != self._weights.view.sequences:
             self._sequences = self._weights.view.sequences
             self._refresh()
@@ -61,7 +66,8 @@ class CoreStatus:
             version = _name_version(combine_identities([rank.identity for rank in ranks]))
             failure = max(rank.failure for rank in ranks)
         except Exception:
-            # After a call has failed on several ranks, vLLM may mistake their unread responses for those to later calls.
+            # Reading the ranks' status can raise any error. After a collective RPC has failed on several ranks, vLLM may leave
+            # their responses unread, and return them as the results of later RPCs.
             log.exception("the ranks did not report the state of their weights")
             version = ""
             failure = "the ranks do not respond properly since a call failed" if self._has_rpc_failed else self._status.failure
@@ -101,7 +107,10 @@ class WeightStatusMiddleware:
 
 
 def _name_version(identity: WeightIdentity) -> str:
-    """Return a name that differs between two known identities only if hand-offs between them are refused."""
+    """Return a version string for an engine's weights.
+
+    Two engines whose weights are both identified get different strings only if they would refuse each other's KV.
+    """
     if identity.origin is Origin.CHECKPOINT:
         return CHECKPOINT_VERSION
     salt = identity.salt or ""

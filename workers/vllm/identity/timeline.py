@@ -34,7 +34,11 @@ def draw_unknown_name() -> str:
 
 
 class RankChanges:
-    """Collects one rank's changes of weights and adapters. The connector sets ``last_step`` whenever it prepares a step."""
+    """Collects the changes to one rank's weights and LoRA adapters, to report them to the scheduler.
+
+    Each change is tagged with ``last_step``, the number of the latest engine step, so that the scheduler knows which outputs it
+    affects. The connector updates that number whenever it prepares a step.
+    """
 
     def __init__(self, rank: int) -> None:
         self.last_step = 0
@@ -58,9 +62,9 @@ class ModelTimeline:
     """The weights and adapters of all ranks, as of the step whose output the scheduler is processing."""
 
     def __init__(self) -> None:
-        # The ranks' reports of new weights or adapters, kept until the scheduler processes the output of the first step that they
-        # affect. Each is paired with the number of the last step that was scheduled before the report arrived. The scheduler
-        # planned the steps up to that one without knowing of the change, so they may reuse KV of the old weights.
+        # Weight and adapter changes that ranks have reported. Each waits here until the scheduler processes the first output that
+        # it affects. The integer is the last step that was scheduled before the report arrived. Steps up to that one may reuse KV
+        # of the old weights, because the scheduler did not know of the change.
         self._pending: list[tuple[ModelChange, int]] = []
         # The digest of the weights that each rank has loaded, keyed by LoRA adapter ID (0 for the base model) and then by rank.
         self._rank_names: dict[int, dict[int, str]] = {}

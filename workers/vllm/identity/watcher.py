@@ -79,7 +79,8 @@ class WeightWatcher:
         self._may_have_changed = False
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
-        self._failures: dict[str, str] = {}  # How an update has left the model or the draft model unusable.
+        # An error message for each model (main or draft) that a failed weight update has left incomplete.
+        self._failures: dict[str, str] = {}
         # Whether the weight update in progress writes to the model or to the draft model. It is None between updates.
         self._session_target: str | None = None
         self._num_loads = 0
@@ -110,14 +111,17 @@ class WeightWatcher:
         worker.kvferry_get_weight_status = self._get_status
 
     def start(self) -> WeightReport:
-        """Return the weight report for vLLM's handshake. vLLM repeats the handshake after waking, possibly with new weights."""
+        """Return the report of which model weights this rank has loaded, for vLLM's worker-to-scheduler handshake.
+
+        vLLM repeats the handshake when it wakes from sleep mode, possibly with new weights.
+        """
         self._ensure_baseline()
         return self.report
 
     def refresh(self, view: WeightView) -> bool:
-        """Update the rank's weight report before a step.
+        """Before an engine step, update this rank's report to the scheduler of which model weights it has loaded.
 
-        Return False if the weights have changed since the scheduler planned the step with ``view``.
+        ``view`` is what the scheduler knew about the weights when it planned the step. Return False if they have changed since.
         """
         rank = self.report.rank
         if self._may_have_changed or view.num_checks > self.report.num_checks:
@@ -148,7 +152,10 @@ class WeightWatcher:
         return sum(tensor.is_meta for _, tensor in self._model.named_parameters())
 
     def _lacks_parameters(self) -> bool:
-        """Return whether an update has replaced parameters with meta tensors. vLLM does not restore them if it fails."""
+        """Return whether a weight update has left model parameters without data, as meta tensors.
+
+        vLLM does not restore such parameters if the update fails.
+        """
         return self._count_placeholders() > self._num_initial_placeholders
 
     def _advance(self, num_checks: int) -> None:
@@ -170,9 +177,9 @@ class WeightWatcher:
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:
-            # The checkpoint files no longer describe the loaded weights, so only the hash of config.json goes into the
-            # fingerprint that peers compare. KV of different weights still stays apart, because their identity (tensor checksums
-            # or an operator's version) is hashed into store keys and hand-off digests.
+            # The checkpoint files no longer describe the loaded weights, so the model revision that peers compare covers only
+            # config.json. KV from different weights still cannot mix, because store keys and hand-off checks also include the
+            # weights' checksums or their operator-assigned version.
             self.revision = self.checkpoints.config.revision
 
     def _identify(self) -> WeightIdentity:
@@ -228,7 +235,10 @@ class WeightWatcher:
 
     @contextmanager
     def _recording_failure(self, method: str, target: str | None, *, may_have_written: bool) -> Iterator[None]:
-        """Mark ``target`` as unusable if the call fails, unless vLLM has rejected the update before touching the weights."""
+        """Wrap vLLM's weight update ``method``, and mark the model as unusable if it fails after it may have changed weights.
+
+        ``target`` names what is being updated: "model" or "draft model".
+        """
         num_loads = self._num_loads
         try:
             yield

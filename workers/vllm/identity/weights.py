@@ -1,8 +1,8 @@
-"""Derives each rank's weight identity from its updates, and combines the ranks' identities in the scheduler. Pure (no I/O).
+"""Tracks which model weights each rank has loaded, and combines the ranks' reports in the scheduler. Pure (no I/O).
 
-Weights change in the workers, and the scheduler learns of that only after the next step. It may thus plan a step's hand-offs and
-store keys for weights that are gone. Each step therefore says which of each rank's weight reports the scheduler had seen
-(:class:`WeightView`). If a rank's weights have changed since that report, it fails the step's hand-offs and store accesses.
+Weights are updated in the workers, and the scheduler learns of that only after the next step. It may thus plan a step's KV
+transfers for outdated weights. To detect this, each step names the latest report that the scheduler had from each rank
+(:class:`WeightView`). A rank whose weights have changed since then fails that step's hand-offs and KV store accesses.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ["EngineWeights", "Origin", "Update", "WeightHistory", "WeightIdentity
 
 
 class Origin(StrEnum):
-    """What a weight identity is derived from."""
+    """The source of the ID by which engines tell whether they run the same model weights."""
 
     CHECKPOINT = "checkpoint"
     TENSORS = "tensors"
@@ -73,7 +73,7 @@ class Update:
     parameters: set[str] = field(default_factory=set)
 
     def add(self, name: str, checksum: str, *, is_patch: bool = False) -> None:
-        """Record a loaded tensor."""
+        """Record the checksum of a tensor that this weight update has loaded. ``is_patch`` marks a partial overwrite."""
         if is_patch:
             self.checksums[name] = hash_values(self.checksums.get(name), checksum)
             self.patched.add(name)
@@ -154,10 +154,11 @@ class WeightReport:
 
 @dataclass(frozen=True, slots=True)
 class WeightView:
-    """What the scheduler knew about the weights when it planned a step.
+    """The weight versions for which the scheduler planned a step, so that a rank can detect a later weight update.
 
-    ``sequences`` has the sequence number of each rank's latest report, and ``num_checks`` counts the weight checks requested so
-    far.
+    Attributes:
+        sequences: The version that each rank last reported. It increases whenever that rank's weights change.
+        num_checks: How often the scheduler has asked the ranks to check whether their weights have changed.
     """
 
     sequences: tuple[int, ...] = ()
@@ -175,18 +176,18 @@ class EngineWeights:
 
     @property
     def is_checking(self) -> bool:
-        """Whether some rank has not yet answered the latest request to check its weights."""
+        """Whether the scheduler is still waiting for some rank to report if its model weights have changed."""
         if len(self._reports) < self._num_expected:
             return True
         return any(report.num_checks < self.view.num_checks for report in self._reports.values())
 
     def expect(self, num_ranks: int) -> None:
-        """Request a first weight report from each of ``num_ranks`` ranks, for engines that have no start-up handshake."""
+        """Ask all ranks which weights they have loaded. This is needed if vLLM runs no connector handshake at start-up."""
         self._num_expected = num_ranks
         self.request_check()
 
     def request_check(self) -> None:
-        """Make every rank examine its weights at the next step."""
+        """Ask every rank to report at the next engine step whether its model weights have changed."""
         self.view = WeightView(self.view.sequences, self.view.num_checks + 1)
 
     def update(self, reports: Iterable[WeightReport]) -> bool:

@@ -1,6 +1,7 @@
-"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and batches their loads.
+"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and batches the receives.
 
-A packed hand-off gathers slices of KV into staging slots, for ranks whose blocks do not line up.
+A hand-off is *packed* if the prefill and decode ranks divide KV into blocks differently, as with context parallelism. The prefill
+rank then gathers the requested slices of KV into staging slots, and the decode rank scatters them into its cache.
 """
 
 from __future__ import annotations
@@ -36,9 +37,12 @@ _MAX_ROUNDS = 256
 
 
 class Call(NamedTuple):
-    """One request for slices of KV to the prefill rank ``rank``.
+    """One of the requests by which a decode rank fetches a prompt's KV from a prefill rank.
 
-    It is request ``number`` of the ``num_segments`` that this decode rank sends to that rank for one hand-off.
+    Attributes:
+        rank: The prefill rank.
+        number: The index of this request among those sent to that rank for the prompt.
+        num_segments: The total number of those requests.
     """
 
     rank: int
@@ -49,7 +53,10 @@ class Call(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """The slices of KV that fit into one allocation of staging slots, and the requests to the prefill ranks that send them."""
+    """A part of a hand-off that is small enough to be received into one allocation of host staging memory.
+
+    ``pieces`` are its slices of KV, and ``calls`` request them from the prefill ranks.
+    """
 
     pieces: tuple[Piece, ...]
     calls: tuple[Call, ...]
@@ -79,7 +86,10 @@ class Packer:
         return Sharding(source.tp_size, stages=(0,) * len(self._model.layers))
 
     def plan(self, source: Sharding, tables: Sequence[BlockTable], max_slots: int) -> tuple[list[Batch], list[Call]]:
-        """Return the batches that fill the blocks in ``tables``, and the calls that tell unneeded prefill ranks to free their KV.
+        """Plan how this decode rank loads KV into its block ``tables`` from a prefill engine that is sharded as ``source``.
+
+        Returns two lists. The first has the batches of KV to fetch, each of which fits in ``max_slots`` host staging slots. The
+        second has a request for each prefill rank whose KV is not needed, which tells that rank to free it.
 
         Raises:
             LayoutMismatchError: The KV cannot be resharded from ``source``.
@@ -151,16 +161,17 @@ def _as_mismatch() -> Iterator[None]:
 
 
 class PackedCredits:
-    """Splits a ``load`` that reshards KV into batches, called credits, that each fill at most ``max_slots`` staging slots.
+    """Plans how a decode rank fetches KV that needs resharding, in batches (credits) that fit its staging buffer.
 
-    ``request`` is the template for the requests to the prefill ranks. Raises LayoutMismatchError if the KV cannot be resharded.
+    Each batch of ``load`` fills at most ``max_slots`` blocks of that buffer. ``request`` is the template for the requests to the
+    prefill ranks. Raises LayoutMismatchError if the KV cannot be resharded.
 
     If the prefill is still running, the load proceeds in rounds. Each early round requests the full-attention blocks that were
     computed since the round before, and the final round requests the rest.
 
-    Each request has a field ``num_segments``. A prefill rank counts the request as ``1 / num_segments`` of the hand-off, and ends
-    the hand-off when these fractions add up to 1. The number of rounds is not known in advance, so the requests of early round
-    ``n`` add up to ``1 / (n (n + 1))``. That leaves exactly ``1 / n`` if round ``n`` is the final one.
+    A prefill rank must know when it has served the last request. So each request counts as ``1 / request.num_segments`` of the
+    hand-off, which ends when these fractions add up to 1. The number of rounds is not known in advance, so the early rounds take
+    1/2, 1/6, and in general ``1 / (n (n + 1))``. That leaves exactly ``1 / n`` if round ``n`` is the final one.
 
     Attributes:
         sources: The address of each prefill rank that sends any KV, with a template for the requests to it.
@@ -178,16 +189,17 @@ class PackedCredits:
         # While the prefill runs, the decode rank fetches the newly computed KV in rounds. This counts those rounds for each
         # prefill rank.
         self._num_rounds = Counter[int]()
-        # The number of requests for KV that each prefill rank was sent before its prefill ended.
+        # Counts, for each prefill rank, the requests for KV that this decode rank made while the prefill was still running. Later
+        # requests are numbered from this count.
         self._num_requests = Counter[int]()
         self._early: deque[Credit] = deque()
         whole = self._plan_round(self._left)
-        # The batches of KV to request once the prefill has ended. Requesting some of that KV earlier makes this plan outdated, so
-        # it is then set to None and rebuilt later.
+        # The planned requests for the KV that remains to be fetched when the prefill ends. If some of that KV is fetched while
+        # the prefill still runs, this is reset to None and planned again later.
         self._last: deque[Credit] | None = deque(whole)
-        # KV is fetched in rounds while the prefill still runs. In round n, the requests' ``num_segments`` field is multiplied by
-        # n (n + 1), as the class docstring explains. Limit the number of rounds, so that the field stays within the protocol's
-        # maximum, MAX_BLOCKS.
+        # Limit the number of rounds in which KV is fetched while the prefill still runs. Each fetch request counts as 1 /
+        # num_segments of the whole transfer, and that denominator grows with the square of the round number. The protocol does
+        # not allow it to exceed MAX_BLOCKS.
         self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
@@ -209,7 +221,7 @@ class PackedCredits:
         return self._last.popleft() if self._last else None
 
     def _start_early_round(self, end_token: int) -> None:
-        """Plan requests for the full-attention blocks before ``end_token`` while the prefill still runs.
+        """Plan fetches of the full-attention KV that a running prefill has computed so far, which ends at ``end_token``.
 
         Each KV cache group's last block is left out, because it becomes readable only after the prefill's last step.
         """
@@ -228,10 +240,10 @@ class PackedCredits:
             self._num_rounds.update(set(ranks))
 
     def _plan_round(self, tables: Sequence[BlockTable], end_token: int = 0) -> list[Credit]:
-        """Plan the requests to prefill ranks that fetch the KV for the blocks in ``tables``, in batches that fit staging memory.
+        """Plan the requests that fetch the KV for ``tables`` from the prefill ranks, in batches that fit staging memory.
 
-        While the prefill still runs, ``end_token`` is the number of tokens that it has computed. Pass 0 for the load's final
-        requests. Those also tell the prefill ranks whose KV is not needed to free it.
+        ``end_token`` is the number of tokens that a running prefill has computed so far, or 0 to fetch all the remaining KV. With
+        0, any prefill rank whose KV is not needed is also told to free it.
         """
         batches, unneeded = self._packer.plan(self._sharding, tables, self._max_slots)
         planned: list[Credit] = []
@@ -249,9 +261,9 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            # The requests of a hand-off are numbered, and this rank's sidecar considers it finished only after request
-            # ``num_segments - 1``. If some KV was fetched while the prefill ran, there can be fewer requests than that. So skip
-            # ahead in the numbering, to give the last request that number.
+            # A hand-off's requests for KV are numbered, and this rank's sidecar expects the last to have the number
+            # ``num_segments - 1``. Fetching KV while the prefill runs can raise that field above the real number of requests (see
+            # the class docstring). So skip ahead in the numbering once the prefill has ended.
             if not end_token:
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)

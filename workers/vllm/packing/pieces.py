@@ -1,9 +1,11 @@
-"""Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. Pure (no I/O).
+"""Decides which prefill ranks send which slices of KV (*pieces*) to a decode rank, and locates them in a cache. No I/O.
 
-A page consists of *parts*. Each is a byte range of equal shards, which tensor parallelism assigns to ranks in order.
+Tensor parallelism divides KV within a page. A page consists of byte ranges called *parts*. Each part is split into equal shards,
+such as KV heads, which go to the ranks in order.
 
-A *unit* is an attention-kernel block of one layer, numbered from the start of the prompt as if there were no context parallelism.
-Decode context parallelism assigns whole blocks to its ranks round-robin. A circular buffer or a recurrent state has only unit 0.
+Decode context parallelism divides KV by tokens, and assigns whole blocks to its ranks round-robin. Positions are given in
+*units*: one layer's blocks, at the attention kernel's block size, numbered from the prompt's start across all ranks. A layer that
+keeps a circular buffer or a recurrent state has only unit 0.
 """
 
 from __future__ import annotations
@@ -92,8 +94,9 @@ class Model:
     """The layers of all pipeline stages, sorted by name, and how this engine shards them.
 
     Attributes:
-        wire_heads: The number of KV heads in the layout that the sidecars see. If it is above 1, the sidecars split pages by head
-            themselves. A decode rank then requests whole pages, from every prefill rank that has some of its heads.
+        wire_heads: The number of KV heads in the layout that the engine reports to its sidecar. If it is above 1, the sidecars
+            reshard KV by head during a transfer. A decode rank then need not select heads itself, and requests whole pages from
+            each prefill rank that has some of its heads.
     """
 
     layers: tuple[Layer, ...]
@@ -112,10 +115,10 @@ class BlockTable(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """Names the prefill ranks (``sources``) that send a decode rank some tensor-parallel ``shards`` of one layer.
+    """Says which prefill ranks (``sources``) send a decode rank a range of tensor-parallel ``shards`` of one layer's KV.
 
-    It applies to the blocks that the prefill engine keeps on its decode-context-parallel rank ``dcp_rank``, or to all blocks if
-    that is None.
+    If the prefill engine uses vLLM's decode context parallelism (DCP), its blocks are spread over DCP ranks, and ``dcp_rank``
+    selects the blocks of one of them. None selects all blocks.
     """
 
     layer: int
@@ -126,10 +129,12 @@ class _Route(NamedTuple):
 
 
 def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[BlockTable]) -> dict[tuple[int, ...], list[Piece]]:
-    """Return the slices of KV that fill the blocks in ``tables``, grouped by the prefill ranks that send them.
+    """Return the slices of KV that a decode rank must fetch, grouped by the prefill ranks that can send them.
+
+    ``tables`` has the decode rank's destination blocks for each KV cache group.
 
     Raises:
-        ValueError: The prefill engine has other layers, or none of its ranks holds a piece.
+        ValueError: The two engines have different layers, or no prefill rank has one of the slices.
     """
     place = model.sharding.locate(rank)
     pieces = dict[tuple[int, ...], list[Piece]]()
@@ -225,9 +230,10 @@ def _choose_holders(
 
 
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
-    """Yield the ranges of attention-kernel blocks that this decode rank gets from the prefill ranks in ``route``.
+    """Yield the ranges of a layer's blocks that this decode rank receives from one group of prefill ranks (``route``).
 
-    ``theirs`` is the prefill engine's decode-context-parallel size.
+    The ranges use the attention kernel's block size, which may be smaller than the scheduler's. ``dcp_size`` is the decode
+    context parallel (DCP) size of this engine, and ``theirs`` is that of the prefill engine.
     """
     first = table.end - len(table.blocks)
     size = layer.units_per_block

@@ -20,7 +20,8 @@ class MoveAdmission:
         # Maps the ID of each request that migrates here from another instance to the ID of its response. With ``n`` above 1, the
         # samples of one response are separate requests, and are admitted or refused together.
         self._streams: dict[str, str] = {}
-        # Refused requests stay in vLLM's queue until the next step ends, and must not count as occupying room meanwhile.
+        # The requests that tried to migrate here and were refused. They stay in vLLM's queue until the next step ends, but must
+        # not count against the capacity of the KV cache or the batch.
         self._refused: set[str] = set()
 
     def admit(self, request: Request) -> bool:

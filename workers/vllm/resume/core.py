@@ -83,22 +83,26 @@ class ResumedRequests:
         return False
 
     def plan_step(self, step: Step) -> int:
-        """Number a newly scheduled step and return that number, by which ranks report when their weights have changed."""
+        """Assign a sequence number to a newly scheduled step, and return it.
+
+        Ranks use these numbers to report at which step their model weights changed.
+        """
         if self._is_enabled:
             self._models.plan_step(step)
         return self._models.last_planned_step
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether a request that has not run yet may emit the first token that its prefill instance sampled.
+        """Return whether a request may emit the first token that its prefill instance sampled, before it has run here.
 
-        A resumable request may do so only if the engine already knows its weights and adapter, which are reported with the token.
+        If the request can fail over, the token must come with the identity of the weights and LoRA adapter, which the API server
+        records for that failover. The result is False until the engine knows both.
         """
         return self._models.can_report(req_id)
 
     def take_report(self, req_id: str) -> dict[str, Any]:
-        """Return the ``kv_transfer_params`` to emit with a first token that the prefill instance sampled.
+        """Return ``kv_transfer_params`` that tell the API server which weights and LoRA adapter compute a request.
 
-        They tell the API server the request's weights and adapter, which it records for a later failover.
+        The API server records them for a later failover. Call this when emitting a first token that the prefill instance sampled.
         """
         return self._models.take_report(req_id)
 
@@ -115,7 +119,8 @@ class ResumedRequests:
         for report in scheduling.list_worker_reports(runner_output):
             changes += getattr(report, "model_changes", ())
         refusals, reports = self._models.check_step(step, changes)
-        # Refused requests are aborted before vLLM reads the step's output, which makes vLLM discard their new tokens.
+        # Abort the resumed requests that may not continue with this engine's weights or adapter. Doing so before vLLM reads the
+        # step's output makes it discard their new tokens.
         clients = {req_id: scheduling.abort_request(self._scheduler, req_id) for req_id in refusals}
         outputs = original(step, runner_output, *args, **kwargs)
         if reports:

@@ -25,14 +25,14 @@ FAILURES = ("abort", "error")
 
 @dataclass(slots=True, weakref_slot=True)
 class Sample:
-    """One of the ``n`` sequences of a prompt. The *trail* is the record of output from which another instance can resume.
+    """Tracks one of a prompt's ``n`` parallel samples, whose output is recorded so that another instance can resume it.
 
     Attributes:
         state: vLLM's ``RequestState``.
-        num_recorded: The number of the sequence's output tokens that are in the trail.
-        reports: The scheduler's reports of the weights and adapter for tokens that are not in the trail yet. Each is paired with
-            the index of the first output token to which it applies.
-        has_stale_kv: Whether the latest recorded token was computed with KV from replaced weights.
+        num_recorded: The number of output tokens that have been recorded.
+        reports: Which weights and LoRA adapter computed the tokens that are not recorded yet. Each entry is the index of an
+            output token, and the scheduler's report that applies from that token on.
+        has_stale_kv: Whether the latest recorded token was computed with KV from before a weight update.
     """
 
     state: Any
@@ -43,16 +43,17 @@ class Sample:
 
 @dataclass(slots=True)
 class Prompt:
-    """The state of one prompt of a resumable response, which corresponds to one call of ``AsyncLLM.generate``.
+    """The state of one prompt (one ``AsyncLLM.generate`` call) of a response that can resume on another instance.
 
     Attributes:
-        cached: The numbers of cached and newly cached prompt tokens on the instance that first served the prompt.
+        cached: The numbers of prompt tokens that the original instance found in its cache and added to it.
         parsers: The server's reasoning and tool parser settings that apply to the response.
-        forget_media: Makes the API server send the prompt's media again. It is called if no sample reaches the engine.
-        resolved: Its prompt digest and sampling settings, once its first sample has been submitted.
-        computation: The model and settings behind its latest recorded token, unless another instance produced that token.
-        replayed: The ``RequestOutput`` from replaying each output of the previous instance, or None if the replay produced none.
-            The key is the output's position in the stream.
+        forget_media: Removes the prompt's media from the API server's record of what the engine core has received. It is called
+            if the prompt is never submitted, so that later requests send those media again.
+        resolved: The prompt's hash and sampling settings, once it has been submitted to the engine.
+        computation: The weights and settings that produced the latest token recorded for failover, if this instance produced it.
+        replayed: When a response resumes here, the previous instance's outputs are processed again. This maps each one's position
+            in the stream to the resulting ``RequestOutput``, or to None if there was none.
     """
 
     index: int
@@ -65,10 +66,10 @@ class Prompt:
     replayed: dict[int, Any] = field(default_factory=dict)
 
     def advance(self, sample: Sample, num_recorded: int) -> None:
-        """Note that ``num_recorded`` output tokens of ``sample`` are now recorded for failover.
+        """Note that the first ``num_recorded`` output tokens of the sequence ``sample`` are now recorded for failover.
 
-        This also updates ``computation`` to the weights and LoRA adapter that the scheduler has reported for the last of those
-        tokens.
+        Weights can change during generation, so this also updates ``self.computation`` to name the weights and LoRA adapter that
+        produced the last of those tokens.
         """
         sample.num_recorded = num_recorded
         while sample.reports and sample.reports[0][0] < num_recorded and self.resolved is not None:
@@ -96,15 +97,16 @@ class Generation:
 async def follow(
     stream: Stream, generation: Generation, call: Prompt, results: AsyncGenerator[Any, None], *, is_recorded: bool
 ) -> AsyncGenerator[Any, None]:
-    """Yield a prompt's replayed results from its previous instance, and then this engine's new ``results``.
+    """Yield any outputs that another instance generated before the request resumed here, and then the new ``results``.
 
-    If ``is_recorded`` is set, the new results are also recorded in ``stream``, so that another instance can resume after them.
+    If ``is_recorded`` is set, the new results are also saved in ``stream``, so that the request can be resumed again.
     """
     turn = generation.turn
     async with aclosing(results):
         try:
-            # Fetch the engine's first result now, but yield it only after the previous instance's outputs. Fetching it submits
-            # the request to the engine, and those outputs are replayed into ``call.replayed`` only during that submission.
+            # A resumed request must first yield the output of its previous instance. That output is put into ``call.replayed``
+            # only when the request is submitted to this engine, and fetching the first new result is what submits it. So fetch
+            # that result now, and yield it later.
             result = await anext(results, None)
             for position, earlier in sorted(call.replayed.items()):
                 async with turn:

@@ -40,9 +40,10 @@ class MoveHandoffs:
         self._moves: dict[str, _Move] = {}
 
     def add_request(self, prefill: Request, num_outputs: int) -> None:
-        """Find the running request whose KV a new ``prefill`` request will hand off to another instance, and track the pair.
+        """Match a new ``prefill`` request with the running request that is migrating to another instance.
 
-        The prefill's prompt is that request's prompt followed by its first ``num_outputs`` output tokens.
+        The router sends this extra request to export the running request's KV. Its prompt consists of the running request's
+        prompt and first ``num_outputs`` output tokens.
         """
         for request in self._queues.list_started():
             if _has_produced(request, prefill, num_outputs):
@@ -54,10 +55,10 @@ class MoveHandoffs:
         self._moves.pop(req_id, None)
 
     def make_room(self) -> None:
-        """Put the prefill requests that hand off the KV of migrating requests at the head of vLLM's waiting queue.
+        """Let requests that are migrating to another instance send their KV without waiting behind other requests.
 
-        If the batch is full, this may preempt one of the requests that are migrating to another instance. Call it between two
-        steps.
+        Each sends its KV by means of a short extra prefill request, which this puts at the head of vLLM's waiting queue. If the
+        batch is full, one of the migrating requests may be preempted to free a slot. Call this between two engine steps.
         """
         if not self._moves:
             return
@@ -68,8 +69,8 @@ class MoveHandoffs:
         # A request migrates to another instance by means of a short prefill request that hands off its KV. If such a prefill is
         # running, it will soon free its batch slot for the next one, so no request has to be preempted.
         has_place = any(is_running(move.prefill) for move in self._moves.values())
-        # Do not preempt while a request with loaded external KV is waiting. vLLM would give the freed batch slot to that request,
-        # instead of to the prefill request that hands off a migrating request's KV.
+        # Preempt only if the freed batch slot would go to a prefill that hands off a migrating request's KV. If a waiting request
+        # has already loaded its KV through a connector, vLLM would give the slot to that request instead.
         if self._may_preempt and not has_place and self._queues.is_batch_full and not self._queues.has_loaded_requests:
             self._preempt_one(queued)
         for move in reversed(queued):

@@ -19,14 +19,14 @@ values are bytes, so that no client can forge one in JSON.
 
 
 class ModelOrder(msgspec.Struct, frozen=True):
-    """Asks the scheduler to report the weights and LoRA adapter that compute a request.
+    """The API server's request that the scheduler report which weights and LoRA adapter compute a response.
 
-    The scheduler refuses the request if they differ from ``weights`` and ``adapter``, which its previous instance used.
+    If the response is resumed from another instance, the scheduler refuses it unless ``weights`` and ``adapter`` match its own.
 
     Attributes:
         stream: An ID that all sequences of one response share.
-        weights: The weights that produced the earlier output, or None if any will do.
-        is_move: Whether the request is also refused if the engine has no room for it.
+        weights: The ID of the weights that produced the earlier output, or None if any will do.
+        is_move: Whether the request is migrating from an instance that still runs it. If so, an engine without room refuses it.
     """
 
     stream: str = ""

@@ -21,12 +21,13 @@ from kvferry.workers.vllm.resume.messages import ModelOrder, ModelReport, encode
 
 @dataclass(slots=True)
 class _Sequence:
-    """A request for which the API server wants to know the weights and adapter.
+    """A request whose model weights and LoRA adapter are tracked, so that a failover never resumes it under others.
 
     Attributes:
         adapter_id: The ID of the request's LoRA adapter, or 0 if it has none.
-        cache_salt: The request's cache salt on arrival. The connector changes the salt when a weight update makes its KV stale.
-        first_step: The number of the first step in which the request may have KV. A later weight change makes that KV stale.
+        cache_salt: The request's cache salt on arrival. The connector changes the salt when a weight update makes the request's
+            KV stale.
+        first_step: The first engine step in which the request may have KV. A later weight change makes that KV stale.
     """
 
     order: ModelOrder
@@ -75,7 +76,11 @@ class ModelCheck:
             self._refusals.setdefault(req_id, difference)
 
     def prepare(self, request: Request, num_cached: int, *, may_have_changed: bool) -> bool:
-        """Return whether a waiting request may be scheduled. ``num_cached`` of its tokens are in vLLM's prefix cache."""
+        """Return whether a waiting request may be scheduled. One resumed from another instance needs the same weights here.
+
+        ``num_cached`` of its tokens are in vLLM's prefix cache. ``may_have_changed`` means that the ranks are still rechecking
+        their weights, so the comparison is postponed.
+        """
         req_id = request.request_id
         if (sequence := self._sequences.get(req_id)) is None:
             return True
@@ -95,11 +100,12 @@ class ModelCheck:
         self._steps.append((step, self.last_planned_step))
 
     def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, ModelReport]]:
-        """Check the requests of a step that has run, after applying the model ``changes`` that came with its output.
+        """After an engine step, check that requests resumed from another instance ran with the same weights as there.
 
-        Returns:
-            Two mappings by request ID: the reasons for refusing requests, which must end before vLLM reads the output, and the
-                reports to pass to :meth:`add_reports`.
+        ``changes`` are the changes of weights or LoRA adapters that the ranks reported with the step's output.
+
+        Return two dicts by request ID. The first says why a request failed the check, and the caller must end it before vLLM
+        reads the output. The second says which weights computed a request, and is to be passed to :meth:`add_reports`.
         """
         number = self._take_number(step)
         self._timeline.add(changes, self.last_planned_step)
@@ -131,9 +137,10 @@ class ModelCheck:
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether a request's weights and adapter can be reported before it has run, or need no report.
+        """Return whether a request may emit its prefill instance's first token before it has run a step on this engine.
 
-        Only then may the request emit the first token that its prefill instance sampled.
+        A resumable request must report which weights and LoRA adapter produce its tokens, so it may do so only if both are
+        already known. Other requests always may.
         """
         if (sequence := self._sequences.get(req_id)) is None:
             return True

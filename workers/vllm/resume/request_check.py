@@ -1,6 +1,6 @@
 """Checks in the API server that a resumed request has the same prompt and settings as on its previous instance.
 
-The names and values of the settings are compared by other instances. Never reword them.
+Never reword the strings that describe settings in this module. Instances exchange them and compare them literally.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ _PER_TOKEN_FIELDS = ("prompt_echo_mask", "prompt_token_offsets")
 
 
 class RequestCheck:
-    """Describes a request's prompt and settings, and compares them with those of its previous instance.
+    """Checks that a request resumed from another vLLM instance has the same prompt and settings here as it had there.
+
+    It also produces the description of a request that the next instance compares with.
 
     ``engine`` is the ``VllmConfig``, ``flags`` is the server's parsed command line, and ``tokenizer`` may be None.
     """
@@ -79,9 +81,9 @@ class RequestCheck:
         return settings
 
     def describe(self, request: Any, parsers: Mapping[str, str]) -> Computation:
-        """Return the prompt digest, token limit and settings of an ``EngineCoreRequest``.
+        """Return the prompt digest, token limit and settings that must match if ``request`` resumes on another instance.
 
-        The result's weights and adapter are left empty, and are filled in later from the scheduler's report.
+        The fields for the weights and LoRA adapter stay empty until the scheduler reports them.
         """
         params = request.sampling_params
         media = self._media.identify(request)
@@ -96,7 +98,10 @@ class RequestCheck:
         )
 
     def find_difference(self, request: Any, earlier: Computation, own: Computation, *, is_prefill: bool) -> str | None:
-        """Return how a request's ``own`` prompt or settings differ from those behind its ``earlier`` output, or None."""
+        """Return how a resumed request differs from the original one in its prompt or settings, or None if it does not.
+
+        ``earlier`` describes the request that produced the output so far, and ``own`` the request as this engine would run it.
+        """
         difference = find_request_difference(earlier, own, self._count_room(request), is_prefill=is_prefill)
         if difference or is_prefill:
             return difference

@@ -35,9 +35,10 @@ def can_continue(engine: VllmConfig, tokens: object, num_prompt_tokens: int, max
 
 
 class OutputRestorer:
-    """Gives resumed requests their earlier output tokens.
+    """Gives a request that resumes on this instance the output tokens that it generated on its previous one.
 
-    Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
+    Create it during the constructor of vLLM's scheduler, because it finds the scheduler on the call stack. ``hands_off`` says
+    whether kvferry, and not another connector, transfers KV from prefill to decode.
     """
 
     def __init__(self, engine: VllmConfig, *, hands_off: bool) -> None:

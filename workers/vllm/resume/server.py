@@ -107,8 +107,9 @@ class ServerAdapter:
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        # The snapshot names one set of weights for all ``n`` samples: those of the sample that this loop visits last. Visit
-        # running samples last, because a finished one may have ended before a weight update.
+        # The output snapshot records only one version of the model's weights for all of the request's parallel samples, and the
+        # last iteration of this loop sets it. Put running samples last, because a finished one may have ended before a weight
+        # update.
         for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
@@ -168,9 +169,10 @@ class ServerAdapter:
         return follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
-        """Submit one of a request's ``n`` sequences to the engine core, with any output from its previous instance.
+        """Submit one of a request's ``n`` parallel samples to vLLM's engine core.
 
-        The engine does not run a sequence that had already finished there, or whose prompt or settings differ here.
+        If the request is resumed from another instance, the sample continues after the tokens that it generated there. It is not
+        run if it had already finished, or if its prompt or settings differ between the two instances.
         """
         stream = CURRENT.get()
         state = self._processor.request_states.get(request.request_id)
@@ -210,7 +212,8 @@ class ServerAdapter:
         """
         is_prefill = stream.action is Action.PREFILL
         if earlier := stream.get_earlier_computation(call.index):
-            # Apply the previous instance's sampling settings a second time, because vLLM has since added its own stop tokens.
+            # A resumed stream must keep the sampling settings of the instance that began it. They have been applied once already,
+            # but vLLM has since added its own stop tokens, so apply them again.
             if not is_prefill:
                 self._check.adopt_sampling(request.sampling_params, earlier)
             call.resolved = call.resolved or self._check.describe(request, call.parsers)
@@ -241,7 +244,11 @@ class ServerAdapter:
         return True
 
     def _take_reports(self, original: Callable[..., Any], /, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
-        """Remove the scheduler's reports of weights, adapters and refusals from a step's outputs, before vLLM sees them."""
+        """Extract the reports that kvferry's scheduler code has attached to a step's outputs, before vLLM processes those.
+
+        A report identifies the weights and LoRA adapter that a request uses, or says why its interrupted stream cannot resume on
+        this instance. In the latter case, the request fails.
+        """
         for output in outputs:
             if output.kv_transfer_params is None or (report := take_report(output)) is None:
                 continue

@@ -1,5 +1,6 @@
-"""Makes vLLM's API servers act as one instance.
+"""Makes the API server processes of one vLLM instance behave like a single server.
 
-Start with ``middleware``, which sets each server up. ``relaying`` brings aborts and stored responses to the right one, and
-``shutdown`` keeps them up after SIGTERM. ``rendering`` tokenizes requests for routers.
+Read ``middleware`` first, which sets up each process. ``relaying`` forwards an abort or a Responses API lookup to the process
+that has the request. ``shutdown`` keeps vLLM running after SIGTERM while routers need it. ``rendering`` tokenizes requests for
+routers.
 """

@@ -30,11 +30,13 @@ class _Turn(msgspec.Struct):
 
 
 class Relay:
-    """ASGI middleware that forwards requests to the instance's other API servers. It runs behind vLLM's authentication.
+    """ASGI middleware that forwards aborts, and requests for stored responses, among a vLLM instance's API servers.
+
+    Each API server knows only its own requests. The middleware runs behind vLLM's authentication.
 
     Args:
-        outer_app: The FastAPI application, which routes find in their scope.
-        responses: The IDs of this server's stored responses, or None if the instance stores none.
+        outer_app: The FastAPI application. Handlers of forwarded requests get it as ``request.app``.
+        responses: The IDs of the responses that this server stores for the Responses API, or None if the instance stores none.
     """
 
     def __init__(self, app: App, outer_app: Any, servers: ServerGroup, responses: Container[str] | None) -> None:
@@ -93,7 +95,7 @@ class Relay:
         return response_id in (self._responses or ()) or None
 
     async def _repeat(self, scope: Message, body: bytes) -> None:
-        """Serve a copy of another server's request, and drop the response."""
+        """Apply an abort request that another of this engine's API servers has broadcast, and discard the HTTP response."""
         request = asyncio.Queue[Message]()
         request.put_nowait({"type": "http.request", "body": body})
         await self._serve_peer(scope, request.get, asyncio.Queue[Message]().put)

@@ -1,6 +1,6 @@
-"""Serves the routes on which routers have a request of any API tokenized.
+"""Adds HTTP endpoints to vLLM that a router calls to tokenize a request or to identify a LoRA adapter.
 
-:mod:`kvferry.common.protocol.rendering` defines them.
+:mod:`kvferry.common.protocol.rendering` defines these endpoints.
 """
 
 from __future__ import annotations

@@ -19,13 +19,16 @@ log = logging.getLogger(__name__)
 
 
 def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> asyncio.Task[None]:
-    """Delay the instance's shutdown for the API server of the ``AsyncLLM`` ``client``. Return the task that ends the delay."""
+    """Keep vLLM running after SIGTERM until this API server has drained its requests, or the engine has failed.
+
+    ``client`` is the server's ``AsyncLLM``. Return the background task that waits for this and then lets the shutdown proceed.
+    """
     loop = asyncio.get_running_loop()
     gate = guard_api_server(num_servers)
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        # kvferry makes the engine's processes defer SIGTERM until this gate opens, normally after a drain. A shutdown by SIGINT
-        # skips the drain, so open the gate here, before vLLM tries to stop those processes with SIGTERM.
+        # kvferry makes the engine's processes defer SIGTERM until ``gate.open()`` is called, normally after requests have
+        # drained. A shutdown by SIGINT skips the drain, so call it here, before vLLM tries to stop those processes with SIGTERM.
         gate.open()
         original(*args, **kwargs)
         if not ends_requests_at_shutdown(client):

@@ -1,6 +1,7 @@
-"""Carries one rank's ConnectorService calls, normally through its sidecar.
+"""Sends and serves one vLLM rank's RPCs for KV hand-offs. Normally the rank's sidecar relays them.
 
-The rank listens on TCP and calls peers itself only if ``listen`` is set or its sidecar cannot relay, as in version 0.1.
+The rank listens on TCP and calls its peers itself only if the connector setting ``listen`` is set, or if the sidecar cannot relay
+RPCs, as in kvferry 0.1.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class ConnectorEndpoint(RankEndpoint):
             await self._listen_directly()
 
     async def open_pools(self, socket_dir: Path) -> Path:
-        """Register this rank with the sidecar, and return the socket directory of its transfer pool."""
+        """Register this rank with the sidecar, and return the socket directory of the block pool for its KV hand-offs."""
         try:
             pools = await self.register(socket_dir)
         except ProtocolError as error:

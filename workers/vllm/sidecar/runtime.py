@@ -45,12 +45,14 @@ _STOP_SECONDS = 2.0
 
 
 class SidecarConnection(Session):
-    """A rank's connection to its sidecar, shared by the engine thread and the event loop.
+    """A rank's connection to its sidecar, shared by vLLM's engine thread and the event loop.
 
-    ``attachment`` is the sidecar session whose shared memory holds the KV cache, or None while the cache is in private memory.
+    Each reconnection starts a new session. ``attachment`` is the session whose shared memory holds the KV cache, or None while
+    the cache is in the rank's private memory.
 
     Args:
-        connect: Given a new sidecar session, returns the channel over which the hand-off ``engine`` exchanges messages with it.
+        engine: Runs the rank's KV hand-offs.
+        connect: Called with each new session. It returns the message channel between ``engine`` and the sidecar.
         lost: Called when a session ends.
     """
 
@@ -62,20 +64,26 @@ class SidecarConnection(Session):
         self._lost = lost
         self._lock = threading.Lock()
         self._live: tuple[Attachment, Link] | None = None
-        # The sidecar session that the engine thread has selected last. Its shared memory must stay mapped even if the session
-        # ends, because that thread may still be copying the KV cache into it.
+        # The sidecar session whose shared memory the engine thread last chose to hold the KV cache. That memory must stay mapped
+        # even if the session ends, because the thread may still be copying the cache into it.
         self._offered: tuple[Attachment, Link] | None = None
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
 
     def select_session(self) -> Attachment | None:
-        """Return the sidecar session whose shared memory the next step should use, or None for private memory."""
+        """Return the sidecar session whose shared memory should hold the KV cache during the next engine step.
+
+        Return None if no sidecar is connected, in which case the cache belongs in this process's own memory.
+        """
         with self._lock:
             self._offered = self._live
             return self._offered[0] if self._offered else None
 
     def use(self, attachment: Attachment | None) -> None:
-        """Record that the KV cache has moved to the selected session's shared memory, and unmap that of the previous session."""
+        """Record that the KV cache now lives in the shared memory of the sidecar session ``attachment``.
+
+        None means private memory. The previous session's shared memory is unmapped.
+        """
         with self._lock:
             before = self.attachment
             self.attachment = attachment
@@ -173,7 +181,7 @@ class Runtime:
             self.loop.close()
 
     def change_fingerprint(self, fingerprint: Fingerprint) -> None:
-        """Attach to the sidecar again under a new fingerprint."""
+        """Attach to the sidecar again with a new fingerprint, the model properties that must match for KV to be reused."""
         self._worker = replace(self._worker, fingerprint=fingerprint)
         seconds = self._settings.attach_seconds if self.connection.attachment else 0
         asyncio.run_coroutine_threadsafe(self._attach(seconds), self.loop).result()

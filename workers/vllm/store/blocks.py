@@ -68,18 +68,21 @@ class EngineBlocks:
         return [None if block.is_null else block for block in map(self._pool.blocks.__getitem__, ids)]
 
     def find_cached(self, hashes: Sequence[object], num_tokens: int, group: int) -> KVCacheBlock | None:
-        """Return a group's block that ends after ``num_tokens`` tokens of a request with ``hashes``, if vLLM has cached it."""
+        """Look up in vLLM's prefix cache the block that ends a request's first ``num_tokens`` tokens. Return None on a miss.
+
+        ``hashes`` are the request's block hashes, and ``group`` is the index of the KV cache group.
+        """
         count, rest = divmod(num_tokens, self._pool.hash_block_size)
         found = self._pool.get_cached_block(hashes[count - 1], [group]) if not rest and 0 < count <= len(hashes) else None
         return found[0] if found else None
 
     def note(self, blocks: Iterable[KVCacheBlock | None]) -> Sequence[Noted]:
-        """Record the hashes of complete blocks that wait to be stored, so that their reuse by vLLM can be detected.
+        """Remember the hashes of GPU blocks that wait to be stored, to detect if vLLM overwrites them in the meantime.
 
-        Blocks without a hash get a reference instead, which the caller must drop by passing the result to :meth:`claim` or
-        :meth:`forget`.
+        A block without a hash cannot be checked that way, so a reference keeps it allocated instead. The caller must drop these
+        references by passing the result to :meth:`claim` or :meth:`forget`.
 
-        An entry is None if its block has left the sliding window.
+        None in ``blocks`` stands for a block that has left the sliding window.
         """
         listed = list(blocks)
         noted = _NotedBlocks(listed, [b"" if block is None else block.block_hash for block in listed])
@@ -90,10 +93,10 @@ class EngineBlocks:
         self.release(_list_held(noted))
 
     def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
-        """Take references on the blocks in ``noted`` from index ``first`` on, to write them to the store, and return them.
+        """Return the queued blocks that can still be written to the store, and take references so that vLLM cannot reuse them.
 
-        The result ends before the first block that vLLM has reused while it waited. The references that were taken when the
-        blocks were queued are dropped, so ``noted`` must not be used again.
+        ``noted`` is the queue that :meth:`note` returned. The result starts at its index ``first``, and ends before the first
+        block that vLLM has reused meanwhile. This releases the queue's own references, so it must not be used again.
         """
         intact = []
         for block, hash_ in noted[first:]:

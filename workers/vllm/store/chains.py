@@ -38,10 +38,13 @@ class Entry(NamedTuple):
 
 
 class Chains:
-    """Lists the blocks that the store keeps for a prompt, and derives their keys, for an engine with the KV cache ``groups``.
+    """Lists which of a prompt's blocks the KV store keeps, and derives their keys from the prompt.
 
-    A *boundary* is a position in the prompt, counted in units of ``unit_tokens`` tokens. Like vLLM's own prefix cache, a hit
-    leaves out circular buffers and the windows that vLLM recomputes.
+    ``groups`` describes the engine's KV cache groups. As in vLLM's own prefix cache, two kinds of groups are left out: circular
+    buffers, which decoding overwrites, and the sliding windows that vLLM recomputes after a cache hit.
+
+    A ``boundary`` argument is a position in the prompt, in multiples of ``unit_tokens``, the least common multiple of the groups'
+    block sizes.
     """
 
     def __init__(self, groups: Groups) -> None:
@@ -63,7 +66,11 @@ class Chains:
 
     @property
     def blocks_per_unit(self) -> int:
-        """The number of full-attention blocks per ``unit_tokens`` tokens. It is 0 for a model that has only recurrent states."""
+        """The number of full-attention blocks per unit, the fewest tokens that fill whole blocks in every KV cache group.
+
+        A model without full attention counts the blocks of one sliding-window group instead. The result is 0 if it has only
+        recurrent states.
+        """
         return len(self._unit)
 
     def count_units(self, num_tokens: int) -> int:
@@ -90,17 +97,19 @@ class Chains:
         return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
     def list_chain(self, first: int, end: int) -> list[Entry]:
-        """Return the KV cache group and block table position of a prompt's full-attention blocks [first, end).
+        """Locate a prompt's stored blocks [first, end) in vLLM, returning each one's KV cache group and block table index.
 
-        The indices refer to the store's single list of those blocks, which interleaves all full-attention groups.
+        The KV store numbers a prompt's blocks from all full-attention groups in one interleaved sequence. ``first`` and ``end``
+        use that numbering.
         """
         places = (divmod(index, len(self._unit)) for index in range(first, end))
         return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
 
     def list_chain_ids(self, tables: Sequence[Sequence[int]], first: int, end: int) -> list[int]:
-        """Return vLLM's IDs of the full-attention blocks from position ``first`` to ``end``, in units of ``unit_tokens``.
+        """Return vLLM's IDs of the full-attention blocks for the prompt tokens [first * unit_tokens, end * unit_tokens).
 
-        The result stops at the first block that the request's block ``tables`` lack.
+        ``unit_tokens`` is the fewest tokens that fill whole blocks in every KV cache group. ``tables`` has the request's block
+        table for each group, and the result stops at the first block that they lack.
         """
         stride = len(self._unit)
         ids = [0] * ((end - first) * stride)
@@ -156,11 +165,13 @@ class Chains:
         return tuple(keys)
 
     def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
-        """Return the store key of each block in ``entries``, given the prefix hash of each of the prompt's ``units`` of tokens.
+        """Return the store key of each block in ``entries``, which are (KV cache group, block index) pairs.
 
-        A unit is the fewest tokens that fill whole blocks in every KV cache group, so it can have several blocks. A block's key
-        hashes the unit's hash with the block's group and offset. The unit's last full-attention block instead uses the unit's
-        hash unchanged, so that routers, which compute only those hashes, can look the prefix up.
+        ``units`` has one prefix hash for each unit of the prompt. A unit is the fewest tokens that fill whole blocks in every
+        group.
+
+        Routers compute only those hashes. So that they can look a prefix up, each unit's last full-attention block uses the
+        unit's hash as its key. For other blocks, that hash is combined with the block's group and its offset in the unit.
         """
         keys = []
         for group, position in entries:
@@ -184,19 +195,22 @@ class Chains:
         return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
-        """Return one block to probe for each prefix length from ``min_boundary`` to ``max_boundary`` units of ``unit_tokens``.
+        """Return one block to look up per candidate prefix length, to find cheaply where a hybrid model can have a cache hit.
 
-        A stored prefix is usable only with the sliding window or recurrent state at its end. To find candidates cheaply, a lookup
-        checks only the last block of each window or state, which this returns. Its other blocks were written with it, and are
-        probably still stored too.
+        A hit needs the sliding window or recurrent state at the prefix's end. Only the last block of that window or state is
+        returned. Its other blocks were written at the same time, and are probably still stored too.
+
+        The lengths run from ``min_boundary`` to ``max_boundary``, inclusive. They are counted in units of the least common
+        multiple of the KV cache groups' block sizes.
         """
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
         return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]
 
     def list_edges(self, boundary: int) -> list[Entry]:
-        """Return the blocks that leave their sliding windows as a request grows from ``boundary - 1`` to ``boundary + 1``.
+        """Return the blocks that drop out of sliding-window attention as a request grows past the position ``boundary``.
 
-        A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+        Positions are counted in units, the fewest tokens that fill whole blocks in every KV cache group. The result covers the
+        growth from one unit before ``boundary`` to one unit after it.
         """
         edges = []
         for number in self.tailed:

@@ -17,9 +17,13 @@ __all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "Sto
 
 @dataclass(frozen=True, slots=True)
 class StoredBlock:
-    """A block was stored. ``name`` is its vLLM hash, and ``parent`` is its predecessor's, or None for a first block.
+    """The event that a KV block was stored.
 
-    ``next_tokens`` are those after the block on which a drafter's KV depends.
+    Attributes:
+        name: vLLM's hash of the block.
+        parent: The hash of the previous block, or None for a prompt's first block.
+        next_tokens: With speculative decoding, the draft model's KV in a block can depend on tokens that follow the block. These
+            are those tokens.
     """
 
     name: bytes
@@ -119,9 +123,10 @@ class EventAggregator:
         self._is_closed = False
 
     def follow(self, changes: Iterable[Change]) -> None:
-        """Count the blocks that a pool has stored or evicted.
+        """Apply the blocks that one of the engine's KV store pools has stored or evicted.
 
-        Queue an event when a block enters or leaves the set that all pools have.
+        A block counts as stored only while all pools have it. So a vLLM KV event is queued when the last pool stores it, and when
+        the first pool then evicts it.
         """
         for change in () if self._is_closed else changes:
             before = self._stored[change.name]

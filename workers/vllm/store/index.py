@@ -52,15 +52,16 @@ _MAX_SHARD_TOKENS = 1 << 19
 # The number of block boundaries, counted back from the end of a stored prefix, at which a lookup asks peer hosts for a sliding
 # window or recurrent state. The lookup has to guess, because the cluster's directory does not list windows or states.
 _NUM_REMOTE_TAILS = 2
-# The maximum number of prompt positions at which a lookup tries to lease a sliding window or recurrent state from this host's
-# store. It picks the positions by probing one block of each window, so a lease can fail because another block is missing.
+# A hybrid model can reuse a prefix only if the sliding window or recurrent state at its end is stored too. A lookup tries at most
+# this many prefix lengths in this host's store. A try can fail because the candidates are chosen by checking only one block of
+# each window.
 _MAX_LOCAL_TAILS = 4
 # When searching a stored prefix for a sliding window or recurrent state, a lookup first probes only this many block boundaries at
 # the prefix's end. That usually suffices, because a conversation's previous turn stored its window or state there.
 _NUM_NEAR_BOUNDARIES = 16
-# The IDs of a prompt's two leases on blocks that earlier kvferry releases stored: one on full-attention blocks, and one on a
-# sliding window or recurrent state. They are needed only with a draft model, for which those releases derived different block
-# keys.
+# With a draft model, earlier kvferry releases derived different block keys, so a prompt is also looked up under those keys. These
+# IDs name the two sets of blocks that this lookup reserves: the full-attention blocks (chain), and the sliding window or
+# recurrent state (tail).
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -109,7 +110,10 @@ class Indexes:
         return bool(self._num_pending or self._report)
 
     def submit(self, pools: Collection[StoreAccess], orders: Sequence[Order]) -> None:
-        """Start the operations in ``orders`` on each of ``pools``, and disconnect from all other pools."""
+        """Start the store operations ``orders``, such as prefix lookups, on each of the sidecar pools ``pools``.
+
+        Connections to pools that are not in ``pools`` are closed.
+        """
         with self._news:
             self._num_pending += len(pools) * len(orders)
         self._loop.call_soon_threadsafe(self._dispatch, pools, orders)
@@ -150,9 +154,9 @@ class Indexes:
                 index.start(order).add_done_callback(self._count_done)
 
     async def _flush(self, seconds: float) -> None:
-        """Wait up to ``seconds`` until all buffered store RPCs are written to their sockets, and then wake the waiting thread.
+        """Wait up to ``seconds`` until all submitted store RPCs have been sent, and then wake :meth:`wait_until_sent`.
 
-        The event loop starts this task after the tasks of the submitted store operations, so their RPCs are already buffered.
+        It is enough to watch the send buffers, because the event loop starts the tasks that fill them before this one.
         """
         deadline = self._loop.time() + seconds
         while any(index.is_sending for index in self._indexes.values()) and self._loop.time() < deadline:  # noqa: ASYNC110
@@ -308,14 +312,14 @@ class _Index:
         return answer
 
     async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
-        """Extend a store hit with blocks that earlier kvferry releases stored under the prefix hashes ``units``.
+        """Extend a store hit under speculative decoding with blocks that earlier kvferry releases stored.
 
-        A draft model's KV for a block depends on the tokens after it, which those hashes do not cover. The last matching blocks
-        may thus come from a prompt that continued differently, so the hit normally stops short of them.
+        Those releases keyed blocks by the prefix hashes ``units``. But a draft model's KV for a block also depends on the tokens
+        after it. The last matching blocks may come from a prompt that continued differently, so they are normally left out.
 
-        Some models also need a stored sliding window or recurrent state at the end of the hit. If the shortened hit has none, the
-        last blocks may be used after all. That is better than losing the prefix, because wrong draft KV only lowers the
-        acceptance rate and cannot change the output.
+        Hybrid models can only use a hit that ends at a stored sliding window or recurrent state. If leaving the last blocks out
+        would lose the hit for that reason, they may be used anyway. Wrong draft KV only lowers the acceptance rate, and cannot
+        change the output.
         """
         chains = self._chains
         # Start the lookup at a multiple of RUN_BLOCKS. Object storage keeps that many blocks per object, and finds an object only
@@ -342,10 +346,11 @@ class _Index:
     async def _find_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], min_hit: int, max_hit: int
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Find and lease the prompt's last stored sliding window or recurrent state from ``min_hit`` to ``max_hit``.
+        """Find the last position in the prompt for which a hybrid model's sliding window or recurrent state is stored.
 
-        Return its boundary, or 0 if there is none, and its blocks in the pool. A boundary is a position in the prompt, in units
-        of ``Chains.unit_tokens`` tokens.
+        Return that position, or 0 if there is none, and the pool blocks that hold the data, which are leased to prevent their
+        eviction. Only positions from ``min_hit`` to ``max_hit`` are searched. All positions are in units of
+        ``Chains.unit_tokens`` tokens.
         """
         remote = range(max_hit, 0, -1)[: 0 if prompt.find.skip_peer_fetch else _NUM_REMOTE_TAILS]
         num_left = _MAX_LOCAL_TAILS
@@ -366,16 +371,17 @@ class _Index:
     async def _lease_last_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], boundaries: Collection[int]
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Lease the last sliding window or recurrent state at ``boundaries`` that the store has in full.
+        """Find a prompt's last fully stored sliding window or recurrent state, and protect it from eviction.
 
-        Return its boundary, or 0 if there is none, and its blocks in the pool. A boundary is a position in the prompt, in units
-        of ``Chains.unit_tokens`` tokens.
+        A hybrid model's prefix hit can end only where that state is stored. ``boundaries`` are the prompt positions to try, in
+        multiples of ``Chains.unit_tokens`` tokens. Return the position found and the IDs of the state's blocks in the store, or
+        (0, ()).
         """
         chains = self._chains
         find = prompt.find
         for boundary in sorted(boundaries, reverse=True):
-            # With chunked local attention, a hit that ends exactly at a chunk's end needs no window blocks, because the next
-            # token attends to nothing before it. Such a hit succeeds without a lease.
+            # With chunked local attention, a token at the start of a chunk attends to nothing before it. A hit that ends there
+            # needs no blocks for those layers, so there is nothing to look up in the store.
             if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):
                 return boundary, ()
             owner = self._add_part(prompt, part, keys).owner
@@ -478,9 +484,9 @@ class _Index:
         try:
             while True:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
-                    # The sidecar streams batches of evicted keys, and sends an empty batch first whenever the stream is opened.
-                    # Earlier evictions may have been missed, so an empty batch is taken to evict all tracked blocks that no
-                    # request is using.
+                    # Each batch lists keys that the sidecar has evicted. An empty batch marks the start of a new stream.
+                    # Evictions before it may have been missed, so all blocks that no request is using are then treated as
+                    # evicted.
                     async for keys in evictions:
                         report_on(OptionalFeature.STORE_EVENTS)
                         evicted = keys or self._tracker.keys

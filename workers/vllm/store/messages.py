@@ -1,8 +1,8 @@
-"""The messages between the store's planner, the client of each pool, and the ranks. Pure (no I/O).
+"""The messages with which vLLM's scheduler, its sidecar clients and its ranks coordinate use of the KV store. No I/O.
 
-A pool allocates a prompt's blocks in numbered sets, called *parts*. Part ``CHAIN`` has the full-attention blocks, and part
-``HIT_TAIL`` has the sliding window or recurrent state at the end of the store hit. Each window or state that the prompt writes is
-a further part.
+The store allocates a prompt's blocks in numbered sets, called *parts*. Part ``CHAIN`` has the full-attention blocks. For a hybrid
+model, part ``HIT_TAIL`` has the sliding window or recurrent state that is loaded with a cache hit. Each window or state that the
+request stores gets a further part.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ class Adapter:
 
 @dataclass(frozen=True, slots=True)
 class StoreAccess:
-    """Tells the scheduler how to reach the KV store pool that a rank is attached to.
+    """Tells vLLM's scheduler how to reach the KV store pool that a rank uses.
 
     Attributes:
-        pool: Identifies the pool and the engine's session with it. Ranks that share both have equal values.
-        membership: The ID under which the pool keeps blocks allocated for this engine while any of its ranks is attached. It is 0
-            if the sidecar cannot share a pool among ranks.
-        socket_id: Identifies the pool's socket file, so that another process can tell whether it sees the same one.
-        has_shards: Whether lookups must include the prompt's tokens, so that the sidecar can also find the blocks that earlier
-            kvferry releases stored separately for each rank.
-        num_ranks: The number of the engine's ranks that write each block together.
+        pool: An ID that is equal for ranks that use the same pool through the same session with the sidecar.
+        membership: The engine's ID in a pool that its ranks share. Blocks allocated under this ID are kept until the last rank
+            disconnects. It is 0 if the sidecar does not support shared pools.
+        socket_id: Identifies the pool's Unix socket file, so that another process can check that it sees the same file.
+        has_shards: Whether the store may have blocks in the per-rank format of earlier kvferry releases. To find those, a lookup
+            must include the prompt's tokens.
+        num_ranks: The number of ranks that each write a part of every stored block.
     """
 
     pool: str
@@ -70,14 +70,14 @@ class StoreAccess:
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """Everything besides the model that determines a prompt's KV.
+    """Everything besides the model that determines a prompt's KV, and so is hashed into its block keys.
 
     Attributes:
-        weights: The text that identifies the weights in block keys. It is empty for weights from checkpoint files.
-        media: Digests of media and embeddings, keyed by the index of the hashed block of tokens in which they begin.
+        weights: Identifies the loaded weights. It is empty for weights from checkpoint files.
+        media: Maps the index of a block of tokens to the digest of the media and embeddings that begin in it.
         adapter_digest: The hash of the LoRA adapter, or "" if the engine has not loaded it and its files must be hashed.
-        earlier_media: ``media`` as earlier kvferry releases computed it, to find their blocks. It is set only with a draft model
-            whose KV depends on later tokens, which those releases ignored.
+        earlier_media: ``media`` as earlier kvferry releases computed it, to find the blocks that they stored. It is set only
+            where the two differ, which is with a draft model whose KV depends on later tokens.
     """
 
     namespace: Namespace
@@ -114,9 +114,10 @@ class Find:
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Asks a pool to allocate room for a prompt's sliding windows and recurrent states at ``boundaries``.
+    """Asks a store pool to allocate blocks for saving a prompt's sliding-window KV and recurrent states.
 
-    A boundary is a position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+    ``boundaries`` are the positions in the prompt at which to save them, so that later prompts can resume there. They are counted
+    in units of ``Chains.unit_tokens`` tokens, the least common multiple of the KV cache groups' block sizes.
     """
 
     request: RequestId
@@ -145,16 +146,18 @@ Order = Find | Reserve | Seal | Release
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One store pool's response to a prompt's lookup (:class:`Find`) or to an allocation (:class:`Reserve`).
+    """A KV store pool's response to a prefix lookup (:class:`Find`) or a block allocation (:class:`Reserve`).
 
     Attributes:
-        slots: The IDs of the pool's blocks for the request, or None if the call failed. The first ``num_cached`` already have KV.
-        hit: For a lookup, the length of the reusable prefix, in units of the fewest tokens that fill whole blocks in all KV cache
-            groups. ``tail`` has the pool's blocks with the sliding window or recurrent state at its end.
-        number: The sequence number of the prompt's lookup.
+        slots: The IDs of the pool's blocks for the request, or None if the call failed.
+        num_cached: How many leading ``slots`` already have KV.
+        hit: The length of the reusable prefix that a lookup found. Its unit is the fewest tokens that fill whole blocks in all KV
+            cache groups.
+        tail: The pool's blocks with the sliding window or recurrent state at the end of that prefix.
+        number: The sequence number of the lookup, since a prompt can be looked up several times.
         restored: How many of the cached blocks the lookup fetched from disk, from peers and from object storage.
-        earlier: Blocks that extend the hit beyond ``num_cached``, which an earlier kvferry release stored under other keys. They
-            are read in place of the corresponding ``slots``.
+        earlier: Further blocks of the prefix, which an earlier kvferry release stored under other keys. They are read in place of
+            the ``slots`` that follow the cached ones.
     """
 
     pool: str
@@ -172,13 +175,14 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A copy between the engine's KV ``blocks`` and the store. Every rank reports its result under ``number``.
+    """The scheduler's instruction to all ranks to copy KV between the engine's ``blocks`` and the store.
 
     Attributes:
-        slots: For each store pool, the IDs of its blocks that correspond to ``blocks``. If a pool already has the first blocks of
-            a write, its list is shorter and corresponds to the end of ``blocks``.
+        number: The ID with which each rank reports the copy's result.
+        slots: The store's block IDs that correspond to ``blocks``, by pool name. A write omits the leading blocks that a pool
+            already has.
         adapter: The request's LoRA adapter. The copy fails on a rank where the adapter's hash is not ``adapter_digest``.
-        overlaps_step: Whether a read may start while the previous step still runs, because no queued kernel uses its blocks.
+        overlaps_step: Whether a read may start during the previous engine step, because no queued kernel uses its blocks.
     """
 
     number: int
@@ -211,13 +215,14 @@ EMPTY_STORE_PLAN = StorePlan()
 
 @dataclass(frozen=True, slots=True)
 class StoreReport:
-    """The results of pool calls and block copies, which the pools' clients and the ranks send to the planner.
+    """The results of KV store operations, which are sent back to the code that plans them in vLLM's scheduler.
 
     Attributes:
         copies: The ID of each store read or write that a rank has ended, and whether it succeeded.
-        changes: Stored and evicted blocks for KV events. Each is paired with a generation number, so that the scheduler can drop
-            those from before it last reset its record of published blocks.
-        adapters: The hash of each loaded LoRA adapter by ID, with None for an unknown hash. It is set only after a change.
+        changes: The stored and evicted blocks to publish as vLLM KV events. Each comes with a generation number, so that the
+            scheduler can ignore changes from before it last reset its list of published blocks.
+        adapters: The hash of each loaded LoRA adapter by ID, with None for an unknown hash. It is set only if the adapters have
+            changed.
     """
 
     answers: tuple[Answer, ...] = ()

@@ -40,17 +40,17 @@ Tables = Sequence[Sequence[int]]
 
 @dataclass(slots=True, eq=False)
 class _Prompt:
-    """A prompt for which the store pools hold blocks, or have been asked to.
+    """The scheduler's state for reading one prompt's KV from the store and writing it there.
 
-    Its blocks are allocated in numbered sets, called *parts*. One part is the *chain* of full-attention blocks, and each stored
-    sliding window or recurrent state is another.
+    The engine's ranks may use several of the store's block pools. Each pool makes one allocation for the prompt's full-attention
+    blocks, and one for each sliding window or recurrent state.
 
     Attributes:
-        answers: The pools' responses, by part and pool. A part is ready when all pools have answered.
-        waiting: For each part, the engine's KV blocks that will be written to the store once all pools have allocated room.
-        hit: The length of the stored prefix in units of ``Chains.unit_tokens`` tokens, or None while the lookup is pending.
-        num_written: The number of the chain's blocks that are stored or being written.
-        copies: The reads and writes whose results have not been applied yet, oldest first.
+        answers: The pools' responses, by allocation number and pool. An allocation is ready once all pools have responded.
+        waiting: The engine's KV blocks to write to each allocation once it is ready.
+        hit: The length of the stored prefix in multiples of ``Chains.unit_tokens`` tokens, or None during the lookup.
+        num_written: The number of full-attention blocks that are stored or being written.
+        copies: The reads and writes whose results the scheduler has not processed yet, oldest first.
         is_usable: False once the prompt must not be read or written any more.
     """
 
@@ -94,7 +94,8 @@ class StorePlanner:
         self._blocks = blocks
         self._num_ranks = num_ranks
         self._requests: dict[RequestId, _Prompt] = {}
-        # The prompts for which store pools keep blocks allocated, including those of ended requests whose writes are pending.
+        # The prompts that still have blocks reserved in the store. A prompt stays here after its request has ended, until its
+        # writes to the store finish.
         self._prompts: dict[RequestId, _Prompt] = {}
         self._ready: list[tuple[_Prompt, int]] = []
         self._running: dict[int, _Running] = {}
@@ -136,15 +137,19 @@ class StorePlanner:
         return None if prompt is None else prompt.find.inputs
 
     def count_units(self, request: RequestId) -> int:
-        """Return the length of the prompt that a request's store lookup covers, in units of ``unit_tokens`` tokens.
+        """Return the length of the prompt that a request looked up in the store, or 0 if it does not use the store.
 
-        The result is 0 if the request does not use the store. With streaming input, the prompt can since have grown longer.
+        The unit is the least common multiple of the KV cache groups' block sizes. Tokens that streaming input has added since the
+        lookup are not counted.
         """
         prompt = self._requests.get(request)
         return 0 if prompt is None else self._chains.count_units(len(prompt.find.inputs.token_ids))
 
     def get_hit(self, request: RequestId) -> int | None:
-        """Return the length of a request's stored prefix in units of ``unit_tokens``, or None while its lookup is pending."""
+        """Return the length of the request's prefix that is in the KV store, or None while its lookup is pending.
+
+        The unit is the least common multiple of the KV cache groups' block sizes.
+        """
         prompt = self._requests.get(request)
         return 0 if prompt is None else prompt.hit
 
@@ -166,10 +171,12 @@ class StorePlanner:
         return [high - low for low, high in pairwise((start, *bounds, end))]
 
     def find_junction(self, request: RequestId) -> int:
-        """Return where a request's prompt diverges from a stored prefix, in units of ``unit_tokens`` tokens.
+        """Return the position at which a request's prompt diverges from a stored prefix.
 
-        A sliding window or recurrent state is worth storing there, because other prompts are likely to diverge at the same point,
-        as after a system prompt. The result is 0 if one is already stored there, or if the model needs none.
+        The unit is the least common multiple of the KV cache groups' block sizes (``unit_tokens``).
+
+        A hybrid model's sliding window or recurrent state is worth storing there, because other prompts are likely to diverge at
+        the same point, as after a system prompt. The result is 0 if one is already stored there, or if the model needs none.
         """
         prompt = self._requests.get(request)
         per_unit = self._chains.blocks_per_unit
@@ -207,8 +214,9 @@ class StorePlanner:
         blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
-            # Stop at the first block that vLLM has already freed. That happens for a model without full attention: the store then
-            # keeps all blocks of one sliding-window group, but vLLM frees them as they leave the window.
+            # Stop at the first block that vLLM has already freed. That happens if the model has no full-attention layers. The
+            # store then saves the whole prompt's KV of a sliding-window group instead, but vLLM frees those blocks as they leave
+            # the window.
             if (block := self._blocks.get(tables[group], position)) is None:
                 break
             blocks.append(block)
@@ -217,9 +225,10 @@ class StorePlanner:
         prompt.num_written += len(blocks)
 
     def defer_chain(self, request: RequestId, tables: Tables) -> None:
-        """Queue a prompt's full-attention blocks to be written to the store once its pending lookup has ended.
+        """Queue a prompt's full-attention blocks for writing to the KV store, while its store lookup is still running.
 
-        Call this in the step that completes the prompt.
+        The write has to wait, because the lookup allocates room for the blocks. Call this in the engine step that finishes the
+        prefill.
         """
         prompt = self._requests[request]
         if CHAIN not in prompt.waiting:
@@ -227,10 +236,13 @@ class StorePlanner:
             prompt.waiting[CHAIN] = self._blocks.note(self._blocks.get_all(ids))
 
     def write_tail(self, request: RequestId, boundaries: Sequence[int], blocks: Iterable[KVCacheBlock]) -> None:
-        """Store a request's sliding windows and recurrent states at ``boundaries``, once the pools have allocated room.
+        """Schedule storing a hybrid model's sliding windows and recurrent states, which a later prefix hit needs to resume.
 
-        Their ``blocks`` must be complete by the end of the current step. A boundary is a position in the prompt, in units of
-        ``Chains.unit_tokens`` tokens.
+        They are written once the store has allocated room for them.
+
+        Args:
+            boundaries: The prompt positions whose state is stored, counted in units of ``Chains.unit_tokens`` tokens.
+            blocks: The vLLM blocks that contain the state. They must be fully computed by the end of the current step.
         """
         prompt = self._requests[request]
         prompt.num_tails += 1
@@ -274,7 +286,7 @@ class StorePlanner:
         return orders
 
     def take_copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
-        """Return and clear this step's reads and writes. Call it after the step's blocks have been allocated."""
+        """Return and clear this engine step's planned store reads and writes. Call it after vLLM's block allocation."""
         ready = self._ready
         self._ready = []
         for prompt, part in ready:
@@ -296,9 +308,10 @@ class StorePlanner:
     def _match_blocks(
         self, answers: Mapping[str, Answer], num_cached: int, boundary: int, tables: Tables
     ) -> tuple[tuple[BlockId, ...], dict[str, tuple[BlockId, ...]]]:
-        """Return the engine's blocks that a store read must fill, and the corresponding blocks in each store pool.
+        """Return the engine's blocks that a load from the KV store must fill, and their source blocks in each store pool.
 
-        The read extends a prefix of ``num_cached`` tokens to ``boundary`` units of ``unit_tokens`` tokens.
+        The engine already has the first ``num_cached`` tokens. ``boundary`` is where the load ends, counted in units of the
+        fewest tokens that fill whole blocks in every KV cache group.
         """
         chains = self._chains
         # Fast path for full attention: the read needs every block between the engine's cached prefix and the end of the store
@@ -340,17 +353,17 @@ class StorePlanner:
                 self._ready.append((prompt, answer.part))
             if answer.part == CHAIN:
                 hits = {each.hit for each in answers.values()}
-                # All ranks must load the same prefix, so if their store pools report hits of different lengths, the shortest
-                # applies. With sliding windows or recurrent states, there is then no hit at all: a pool with a longer hit has
-                # leased the window or state at the end of that hit, and not the one that the shorter prefix needs.
+                # All ranks must load the same prefix, so use the shortest of their hits in the KV store. For a model with sliding
+                # windows or recurrent states, unequal hits count as a miss. Each rank has reserved only the window or state at
+                # the end of its own hit, which is of no use for a shorter prefix.
                 prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)
                 prompt.num_written = min(each.num_cached for each in answers.values())
 
     def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
-        """Plan a copy of the engine's KV ``blocks`` into store blocks that the pools have allocated for a prompt.
+        """Plan to copy the engine's KV ``blocks`` into the space that the KV store has allocated for ``prompt``.
 
-        ``part`` selects the allocation: that for the full-attention blocks, or one for a sliding window or recurrent state.
-        ``first`` is the index of the first destination block in that allocation.
+        A prompt has one allocation for its full-attention blocks, and one for each sliding window or recurrent state. The copy
+        goes to allocation number ``part``, starting at its block ``first``.
         """
         if blocks:
             end = first + len(blocks)
@@ -381,16 +394,17 @@ class StorePlanner:
             self._blocks.forget(prompt.waiting.popitem()[1])
 
     def _settle(self, prompt: _Prompt) -> None:
-        """Tell the store pools to make the blocks that all ranks have written for a prompt visible to lookups, oldest first.
+        """Tell the sidecar's KV store to publish the prompt's blocks that all ranks have written, so that lookups find them.
 
-        If the prompt's request has ended and has no read or write left, also tell the pools to end the prompt's block leases.
+        Writes are published oldest first. Once the request has ended and has no read or write pending, also release its blocks in
+        the store.
         """
         chains = self._chains
         while prompt.copies and not prompt.copies[0].num_ranks:
             if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:
                 self._orders.append(seal)
-                # Extend the request's recorded store hit over the blocks that it has just written, so that it can read them back
-                # instead of recomputing them if vLLM preempts it.
+                # Count the blocks that the request has just stored as part of its cached prefix. If vLLM preempts the request, it
+                # can then load them from the store instead of recomputing them.
                 if not chains.tailed:
                     max_hit = chains.find_max_hit(len(prompt.find.inputs.token_ids))
                     prompt.hit = min(seal.end // chains.blocks_per_unit, max_hit)
@@ -401,5 +415,5 @@ class StorePlanner:
 
 
 def _differ(one: Answer, other: Answer) -> bool:
-    """Return whether two pools' lookups hashed a request's LoRA adapter differently, because their hosts' files differ."""
+    """Return whether two store lookups for one request saw different files for its LoRA adapter on their hosts."""
     return one.adapter_digest != other.adapter_digest

@@ -57,7 +57,10 @@ NOTHING_FETCHED = Fetched()
 
 
 def identify_socket(directory: Path) -> tuple[int, ...]:
-    """Return what identifies the control socket in a pool's directory, or nothing if this process cannot see it."""
+    """Return the device, inode and mtime of a pool's control socket, or ``()`` if this process cannot see the socket.
+
+    The path alone does not identify the socket, because another pod can have a different one at the same path.
+    """
     with suppress(OSError):
         status = (directory / "control.sock").stat()
         return status.st_dev, status.st_ino, status.st_mtime_ns
@@ -75,16 +78,19 @@ def _create_host_copier() -> Copier:
 
 
 class RankStore(Session):
-    """Keeps one rank attached to its store pool, and copies its blocks. The engine thread calls the synchronous public methods.
+    """Connects one vLLM rank to a sidecar's KV store, and copies blocks between the rank's KV cache and that store.
+
+    The engine thread calls the synchronous public methods.
 
     Args:
-        worker: The model, fingerprint and pool layout that the rank announces to the store's sidecar.
-        loop: The event loop for the attachment and for reads.
-        copying: A lock that is held while a copy starts. Before moving the KV cache, take it and wait for the running copies.
-        copier: The copier of the engine's device, or None if its KV cache is in host memory.
+        worker: The model, fingerprint and pool layout that the rank announces to the sidecar.
+        loop: The event loop that maintains the connection and runs reads from the store.
+        copying: A lock that is held while a copy starts. Code that moves the KV cache to other memory must take it, and then wait
+            for the running copies.
+        copier: Copies between device and host memory. It is None if the KV cache is in host memory.
 
     Attributes:
-        access: How to call the pool, or None while the rank is not attached.
+        access: The details that vLLM's scheduler needs to reach the same store, or None while the rank is not connected.
     """
 
     def __init__(
@@ -117,7 +123,8 @@ class RankStore(Session):
         # Views of the engine's KV cache, in the same order as the views of the store pool in self._pages. A copy moves blocks
         # between the views with the same index.
         self._engine: list[DevicePages] = []
-        self._ended = threading.Condition()  # This condition guards the copies' results and the count of running copies.
+        # Guards _num_running and _results, which track the copies between the engine's KV cache and the store.
+        self._ended = threading.Condition()
         self._num_running = 0
         # The finished store reads and writes that the engine thread has yet to collect, as (copy, is a read, succeeded).
         self._results: list[tuple[Copy, bool, bool]] = []
@@ -145,7 +152,10 @@ class RankStore(Session):
         self._engine = self.share.match_pages(self._layers, self._pool_layout)
 
     def wait_for_copies(self) -> None:
-        """Block until no copy is running. The caller must hold ``copying``."""
+        """Block until all copies between the engine's KV cache and the store have ended.
+
+        The caller must hold the constructor's ``copying`` lock, which keeps new copies from starting.
+        """
         wait([copy for copy in self._copies if not copy.done()])
 
     def read(self, copies: Iterable[Copy], step_start: DeviceEvent | None = None) -> None:
@@ -173,7 +183,7 @@ class RankStore(Session):
                 started.add_done_callback(partial(self._end_write, copy))
 
     def wait_briefly(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for a running store copy to end, unless a finished one has yet to be collected."""
+        """Wait up to ``seconds`` for a copy to or from the store to end. Return at once if a result is already waiting."""
         with self._ended:
             self._ended.wait_for(lambda: self._results or not self._num_running, seconds)
 
@@ -275,9 +285,10 @@ class RankStore(Session):
         return replace(worker, pool_order=self.share.pool_order)
 
     def _start(self, copy: Copy, part: slice, after: DeviceEvent, *, to_engine: bool) -> Future[None] | None:
-        """Start copying the slice ``part`` of ``copy``'s blocks between the KV cache and the store, and return the future.
+        """Start copying blocks between the engine's KV cache and the sidecar's store, and return a future for the result.
 
-        Returns None if the rank is detached from the store, or ``copy`` has no blocks in the pool to which it is now attached.
+        ``copy`` lists the blocks, and ``part`` selects which of them to copy now. Returns None if this rank is not attached to
+        any of the store's pools for which the copy was planned.
         """
         with self._copying:
             slots = copy.slots.get(self.access.pool) if self.access and self._engine else None

@@ -46,11 +46,14 @@ _STOP_SECONDS = 2.0
 
 
 class StoreScheduler:
-    """The store as vLLM's scheduler uses it. It does nothing until all ``num_ranks`` ranks are attached to their pools.
+    """Plans, in vLLM's scheduler, which blocks to load from the sidecar's KV store and which to save to it.
+
+    It does nothing until all ``num_ranks`` ranks are attached to the store.
 
     Args:
         pool: vLLM's block pool.
-        has_events: Whether KV events are enabled. They cover text prompts without an adapter, of models with full attention.
+        has_events: Whether to publish KV cache events for stored blocks. They are published only for full-attention models, and
+            only for text prompts without a LoRA adapter.
         may_wait: Whether scheduling a step may block briefly for the results of store lookups and allocations.
     """
 
@@ -85,7 +88,8 @@ class StoreScheduler:
         self._relayed: list[Order] = []
         self._indexes: Indexes | None = None
         self._loop: asyncio.AbstractEventLoop
-        # The number of each request's tokens in vLLM's prefix cache when its store hit was reported. Its read starts there.
+        # For each request whose KV store hit was reported to vLLM, the number of tokens that vLLM's own prefix cache had at that
+        # time. The read from the store starts after those tokens.
         self._offered: dict[RequestId, int] = {}
         # The time at which each request began to wait for its store lookup. It is kept only for requests with a long hit in
         # vLLM's prefix cache, which stop waiting once computing the rest of the prompt would have been faster.
@@ -99,7 +103,10 @@ class StoreScheduler:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the store needs further engine steps, even without requests. KV events are published only with a step."""
+        """Whether the engine must keep running steps for the KV store's pending work, even if it has no requests.
+
+        That work includes pending KV events, because vLLM publishes them only during a step.
+        """
         awaits_events = self._has_events and bool(self._planner.pools) and self.has_pending_calls
         return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
 
@@ -218,8 +225,9 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        # num_covered is the length that was already stored as the prompt, so the output needs storing only if it ends later. With
-        # vLLM's streaming input, tokens added after the store lookup were not stored, so use the prompt's length at the lookup.
+        # Store the output's KV only if it extends beyond num_covered, the length that was already stored for the prompt. With
+        # vLLM's streaming input, a prompt can grow after it was looked up in the store. The added tokens were not stored, so they
+        # do not count.
         is_streamed = getattr(request, "resumable", False)
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
@@ -260,7 +268,7 @@ class StoreScheduler:
         return StorePlan(reads, writes, orders, self._relays if orders else {}) if reads or writes or orders else EMPTY_STORE_PLAN
 
     def apply(self, report: StoreReport) -> None:
-        """Apply the results of store calls and copies."""
+        """Update the scheduler's state with the KV store lookups, allocations and block copies that have finished."""
         if report.adapters is not None:
             self._adapters = report.adapters
         self._planner.apply(report)
@@ -278,8 +286,9 @@ class StoreScheduler:
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
         """Build the store lookup for a request's first ``num_tokens`` tokens. Return None if they cannot use the store.
 
-        ``skips`` limits where the sidecar looks for blocks that are not in its memory. False allows all tiers, and True excludes
-        peers. None excludes all of them, and is for storing a finished response, whose KV the engine already has.
+        If ``skips`` is False, the sidecar searches all storage tiers and its peers. If it is True, the sidecar does not ask its
+        peers. If it is None, the sidecar searches only its own memory. Use None when saving a finished response, because the
+        engine already has that KV.
         """
         unit = self.chains.unit_tokens
         num_units = self.chains.count_units(num_tokens)
@@ -303,9 +312,10 @@ class StoreScheduler:
         vLLM's prefix cache has ``num_cached`` of its tokens. If few remain, computing them can be faster than the lookup, which
         may take seconds because the sidecar fetches the whole prefix from slower tiers, even the part that vLLM has.
         """
-        # Wait for the store lookup without a time limit if vLLM's own prefix cache hit is short. Do so too if the model has no
-        # full attention: if the request ran ahead, vLLM would free its sliding-window blocks before the lookup has allocated room
-        # to store them.
+        # In two cases, wait for the store lookup however long it takes. The first is that vLLM's prefix cache has few of the
+        # prompt's tokens. The second is that the model has no full-attention layers. The lookup also reserves room for saving the
+        # request's KV, and if the request started without that room, vLLM would free its sliding-window blocks before they could
+        # be saved.
         if num_cached < _MIN_LONG_TOKENS or not self.chains.has_full_attention:
             return True
         now = time.monotonic()
@@ -326,7 +336,7 @@ class StoreScheduler:
             self._wait_seconds += seconds - (time.monotonic() - started)
 
     def _collect(self, *, may_wait: bool) -> bool:
-        """Apply the results of this process's calls to the pools, and return whether a lookup or reservation was answered."""
+        """Apply the KV store's replies to the scheduler, and return whether any answered a lookup or a block allocation."""
         if self._indexes is None:
             return False
         if may_wait and self._wait_seconds > 0:

@@ -24,11 +24,10 @@ _Blocks = Mapping[Entry, KVCacheBlock]
 
 @dataclass(frozen=True, slots=True)
 class _Response:
-    """A finished response whose last sliding windows and recurrent states are written to the store in the next step.
+    """A finished request whose final sliding-window KV and recurrent state will be saved to the store in the next step.
 
-    They cannot be written as the request finishes: the connector takes the state from vLLM's prefix cache, where vLLM puts it
-    only afterwards, when it frees the request. Until the write, the connector keeps references on the windows' ``blocks``, so
-    that vLLM cannot reuse them.
+    The save must wait because it reads the state from vLLM's prefix cache, and vLLM puts it there only when it frees the request.
+    Meanwhile, the connector keeps references on the sliding-window ``blocks``, so that vLLM cannot reuse them.
     """
 
     name: RequestId
@@ -38,24 +37,28 @@ class _Response:
 
 
 class Tails:
-    """Has ``planner`` store the sliding windows and recurrent states, called tails, from which later prompts can resume."""
+    """Schedules store writes of a hybrid model's *tails*.
+
+    A tail is the sliding-window KV or recurrent state at the end of a prefix. A later prompt needs it to reuse that prefix.
+    """
 
     def __init__(self, chains: Chains, blocks: EngineBlocks, planner: StorePlanner) -> None:
         self._chains = chains
         self._blocks = blocks
         self._planner = planner
-        # For each decoding request, the blocks that have just left its sliding windows, which the connector keeps vLLM from
-        # freeing. When the response ends, the store saves the windows that end at its last block boundaries, not at its last
-        # token. Those windows start earlier, and so still need these blocks.
+        # For each decoding request, the blocks that have just left its sliding window and that vLLM must not free yet. When the
+        # response ends, the store saves the window as it was at a recent block boundary, and that earlier window still includes
+        # these blocks.
         self._edges: dict[RequestId, _Blocks] = {}
         self._responses: list[_Response] = []
 
     def request_states(self, name: RequestId, request: Request, num_computed: int) -> None:
-        """Ask vLLM to save a prefill's recurrent state at the next position where the KV store should keep it.
+        """Ask vLLM to checkpoint a prefill's recurrent state, such as Mamba's, so that the KV store can keep it for reuse.
 
-        The prefill has computed ``num_computed`` tokens so far. One such position is where the prompt diverges from a stored
-        prefix. The other is the prompt's last block boundary that all KV cache groups share. vLLM saves a state near the prompt's
-        end by itself, but with decode context parallelism that can be at another position.
+        The store wants the state at two positions: where the prompt diverges from a stored prefix, and at the last block boundary
+        that all KV cache groups share. This asks for the next one after the ``num_computed`` tokens that are done.
+
+        vLLM's own checkpoint near the prompt's end is not enough, because decode context parallelism can put it elsewhere.
         """
         unit = self._chains.unit_tokens
         if junction := self._planner.find_junction(name):
@@ -64,7 +67,11 @@ class Tails:
             mark_checkpoint(request, self._chains.find_last_boundary(request.num_prompt_tokens) * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
-        """Store the sliding windows and recurrent states that a step completes, and those of responses that have just ended."""
+        """Save a hybrid model's sliding-window KV and recurrent states to the KV store. Call this for each scheduler step.
+
+        They are large, so they are saved only where a later prompt is likely to continue, such as the end of a prompt or
+        response.
+        """
         if not self._chains.tailed:
             return
         for response in self._responses:
@@ -87,9 +94,11 @@ class Tails:
                 self._edges[name] = held
 
     def store_response(self, name: RequestId, request: Request, boundary: int, tables: Tables) -> None:
-        """Queue the last sliding window or recurrent state of a finished response, to be stored with the next step.
+        """Queue the last sliding window or recurrent state of a finished response, to be stored in the next engine step.
 
-        ``name`` is the ID of the store lookup that was started for the response.
+        Args:
+            name: The ID under which the caller has begun to store this response's KV.
+            boundary: Where the stored KV ends, in units of the fewest tokens that fill whole blocks in every KV cache group.
         """
         if self._chains.tailed:
             entries = self._chains.list_tail((boundary - 1, boundary))
@@ -134,10 +143,10 @@ class Tails:
     def _write(
         self, name: RequestId, request: Request, boundaries: Iterable[int], get: Callable[[Entry], KVCacheBlock | None]
     ) -> None:
-        """Store a request's sliding windows and recurrent states at ``boundaries``.
+        """Store the sliding-window KV and recurrent states that a prefix hit needs at each prompt position in ``boundaries``.
 
-        A boundary is skipped if one of its blocks is neither returned by ``get`` nor in vLLM's prefix cache. A boundary is a
-        position in the prompt, in units of ``Chains.unit_tokens`` tokens.
+        Positions are in units of ``Chains.unit_tokens`` tokens. Each vLLM block to store is looked up with ``get``, and then in
+        vLLM's prefix cache. A position is skipped if any of its blocks is missing.
         """
         chains = self._chains
         blocks = {}
@@ -155,16 +164,18 @@ class Tails:
             self._planner.write_tail(name, complete, map(blocks.__getitem__, chains.list_tail(complete)))
 
     def _get_window_block(self, entry: Entry, tables: Tables) -> KVCacheBlock | None:
-        """Return the sliding-window block that ``entry`` names in a request's block ``tables``, or None if it is not there.
+        """Return a request's sliding-window block from its block ``tables``, or None if the block is not there.
 
-        The result is always None for a recurrent state, because a block table does not say after which token a state was saved.
+        ``entry`` gives the block's KV cache group and position. For a group of recurrent states the result is always None,
+        because a block table does not say after which token a state was saved.
         """
         return None if self._chains.groups[entry.group].is_state else self._blocks.get(tables[entry.group], entry.position)
 
     def _hold(self, name: RequestId, entries: Iterable[Entry], tables: Tables) -> _Blocks:
-        """Keep vLLM from freeing a request's sliding-window blocks ``entries``, by taking references on them.
+        """Take references on sliding-window blocks of the request ``name``, so that vLLM does not free them.
 
-        Returns the blocks by entry, leaving out those that the request no longer has.
+        Each of ``entries`` identifies a block by its KV cache group and position. Return a map from entry to block, without the
+        blocks that the request no longer has.
         """
         edges = self._edges.get(name, {})
         found = ((entry, edges.get(entry) or self._get_window_block(entry, tables)) for entry in entries)

@@ -1,4 +1,8 @@
-"""Runs a step's store reads and writes in one rank, and makes the calls to a pool that the scheduler cannot reach."""
+"""Runs one rank's KV store reads and writes for each engine step.
+
+If vLLM's scheduler cannot reach the sidecar of this rank, for example from another pod, the rank also relays the scheduler's RPCs
+to it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ _IDLE_STEP_SECONDS = 0.005
 
 
 def refuse_copies(plan: StorePlan) -> StorePlan:
-    """Return a store plan whose reads and writes all fail, because the weights have changed since it was made."""
+    """Return a copy of ``plan`` in which all of an engine step's reads and writes of the KV store will fail.
+
+    Use it if the model's weights have changed since the scheduler planned the step.
+    """
     reads, writes = (tuple(replace(copy, slots={}) for copy in copies) for copies in (plan.reads, plan.writes))
     return replace(plan, reads=reads, writes=writes)
 
@@ -75,9 +82,9 @@ class StoreWorker:
         return report + StoreReport(copies=copies, adapters=changed) if copies or changed is not None else report
 
     def _check_adapters(self, copies: Iterable[Copy]) -> Iterable[Copy]:
-        """Yield the store reads and writes in ``copies``, after checking the LoRA adapter hash with which each was planned.
+        """Yield the KV store reads and writes in ``copies``, and make those fail that were planned for other LoRA weights.
 
-        If this rank's adapter has another hash, the copy is yielded without its store blocks, which makes it fail.
+        If a copy's adapter hash differs from that of this rank's adapter, its store blocks are removed to cause the failure.
         """
         for copy in copies:
             is_current = copy.adapter is None or (self._adapters and self._adapters.identify(copy.adapter) == copy.adapter_digest)

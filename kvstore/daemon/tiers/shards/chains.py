@@ -24,18 +24,19 @@ _TOKEN = np.dtype("<u4")
 
 
 class Chains:
-    """Computes a request's block keys under each rank's fingerprint, as earlier releases stored them.
+    """Computes the keys under which earlier kvferry releases stored a prompt's KV, separately for each tensor-parallel rank.
 
-    ``num_blocks`` is the number of leading blocks whose keys can be computed for every rank.
+    A rank's keys depend on its fingerprint, which identifies the model and KV format. ``num_blocks`` is the number of leading
+    blocks whose keys can be computed for every rank.
     """
 
     def __init__(self, request: Acquire, pool: Fingerprint, fingerprints: Collection[Fingerprint], block_tokens: int) -> None:
         self._request = request
         self._pool = pool
         self._weights, self._lookahead = split_salt(request.key_salt)
-        # The fingerprints of the ranks whose block keys must be recomputed from the prompt. A rank with the pool's own
-        # fingerprint can reuse the keys in the request, unless those also hash tokens beyond each block's end (lookahead), which
-        # the per-rank keys of earlier releases never did.
+        # Block keys depend on a fingerprint of the model and KV format. These are the ranks' fingerprints for which the prompt
+        # must be hashed again. The request already has the keys for the pool's fingerprint. But they cannot be reused if they
+        # also hash tokens past each block's end (lookahead), because the stored per-rank keys never did.
         self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}
         self._block_tokens = block_tokens
         self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
@@ -52,10 +53,11 @@ class Chains:
         return self._keys[fingerprint][:num_blocks]
 
     async def compute_all(self) -> Sequence[BlockKey]:
-        """Compute every rank's keys for the prompt, and return the request's leading keys that name the same blocks.
+        """Compute the per-rank block keys under which earlier kvferry releases stored this prompt's KV.
 
-        The result stops at the first key that hashes more than tokens, such as an adapter or an image. The ranks' keys are
-        computed without those inputs, so they would find the wrong KV.
+        Return the request's own keys for the leading blocks that can be looked up that way. These end before the first block that
+        depends on more than tokens, such as a LoRA adapter or an image. The per-rank keys are computed without such inputs, so
+        they would find the wrong KV.
         """
         keys = self._request.keys[: self.num_blocks]
         if not self._others:
@@ -95,10 +97,10 @@ class Named(NamedTuple):
 
 
 class NamedChains(Chains):
-    """Computes each rank's block keys for a client that identifies blocks by names instead of token IDs.
+    """Computes the keys under which each rank stored its blocks, for a client that names blocks instead of sending tokens.
 
-    A key hashes a block's name with the rank's salt. No keys are computed unless the client has sent a valid salt for each rank
-    in ``shards``.
+    A key is the hash of the block's name and a per-rank salt, both of which the client sends. If any rank's salt is missing or
+    malformed, no keys are computed.
     """
 
     def __init__(self, request: Acquire, pool: Fingerprint, shards: Sequence[ShardFormat], named: Named) -> None:

@@ -16,12 +16,12 @@ __all__ = ["group_replicas", "plan_slot", "plan_slots"]
 
 
 def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[tuple[ShardFormat, Plan]]]:
-    """Plan the byte copies that put each rank's KV shard into a block of all ranks, whose format is ``whole``.
+    """Plan the byte copies that merge the ranks' KV ``shards`` into one full block of the format ``whole``.
 
-    Return (shard format, copy plan) pairs, grouped so that the ranks in one group hold the same KV heads.
+    Return a (shard format, copy plan) pair for each rank. Ranks that hold replicas of the same KV heads are grouped in one list.
 
-    If the formats set ``piece_bytes``, the shards are opaque bytes, which are interleaved in pieces of that size. Each rank is
-    then a group of its own, in rank order.
+    Shards whose format sets ``piece_bytes`` are opaque bytes. The full block takes that many bytes from each rank in turn, and
+    the result has one list per rank, in rank order.
     """
     if not any(each.piece_bytes for each in shards):
         return [[(each, plan_slot(each.layout, whole.layout)) for each in group] for group in group_replicas(whole, shards)]
@@ -59,7 +59,7 @@ def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[li
 
 
 def plan_slot(shard: Layout, whole: Layout) -> Plan:
-    """Return the byte copies that move one rank's shard of a stored block to its positions in the block of all ranks."""
+    """Plan the byte copies that merge one rank's KV shard of a block into the full block, which has all ranks' shards."""
     return plan(_describe_slot(shard), (BlockId(0),), _describe_slot(whole), (BlockId(0),))
 
 

@@ -42,7 +42,12 @@ _DISK_SECONDS = 2.0
 
 
 class Rank:
-    """Where one rank of an earlier release stored its heads of each block: under ``folder`` in the bucket, and on ``disk``."""
+    """Reads one tensor-parallel rank's KV heads from the data of earlier kvferry releases, which stored ranks separately.
+
+    Attributes:
+        folder: The rank's folder in the object store.
+        disk: The rank's files on the local disk, or None.
+    """
 
     def __init__(self, shard: ShardFormat, whole: Layout, plan: Plan | None = None) -> None:
         self.layout = shard.layout
@@ -53,7 +58,11 @@ class Rank:
         self._whole_bytes = whole.block_bytes
 
     def place(self, slots: Bytes, slot_bytes: int, whole: Bytes, num_blocks: int) -> int:
-        """Copy this rank's KV heads of ``num_blocks`` blocks from ``slots`` into ``whole``, and return ``num_blocks``."""
+        """Copy this rank's KV heads into their positions in ``whole``, a buffer of blocks that have the heads of all ranks.
+
+        ``slots`` has the rank's part of ``num_blocks`` blocks as read from storage, one every ``slot_bytes`` bytes. Return
+        ``num_blocks``.
+        """
         plan = self._plan
         blocks = np.arange(num_blocks)
         sources = np.add.outer(blocks * slot_bytes, plan.src_offsets).ravel()
@@ -62,9 +71,10 @@ class Rank:
         return num_blocks
 
     def read_disk(self, disk: InactiveFormat, keys: Sequence[BlockKey], whole: Bytes) -> int:
-        """Read this rank's KV shards of the blocks ``keys`` from disk into ``whole``, the buffer for the blocks of all ranks.
+        """Read this tensor-parallel rank's part of each block in ``keys`` from disk.
 
-        Return the number of leading blocks whose shards were intact.
+        The parts go into the buffer ``whole``, where those of all ranks are joined into complete blocks. Return the number of
+        leading blocks whose parts were intact.
         """
         # An anonymous mapping is page-aligned, as O_DIRECT requires.
         slots = np.frombuffer(mmap.mmap(-1, len(keys) * disk.slot_bytes), np.uint8)
@@ -72,9 +82,12 @@ class Rank:
 
 
 class Ranks:
-    """The ranks whose separately stored KV shards add up to the blocks of ``store``. Event loop only.
+    """Gives access to KV that earlier releases stored as one shard per rank, to assemble whole blocks for ``store``.
 
-    Each item of ``groups`` lists the ranks that hold copies of the same heads.
+    Use it only on the event loop.
+
+    Attributes:
+        groups: The ranks, grouped so that those in one group hold copies of the same KV heads.
     """
 
     def __init__(self, store: Store, shards: Sequence[ShardFormat], directories: Sequence[Path]) -> None:
@@ -87,7 +100,8 @@ class Ranks:
             groups = []
         self.groups = [[Rank(shard, store.stored_layout, plan) for shard, plan in group] for group in groups]
         self.fingerprints = {shard.fingerprint for group in groups for shard, _ in group}
-        # This buffer holds no data. It only supplies the layout for copying assembled blocks into the pool.
+        # Shards that ranks stored separately are joined into whole blocks, which are then copied into the pool. This buffer only
+        # describes the memory layout of those joined blocks, and holds no data itself.
         self.slots = SlotBuffer(store.layout, store.layout.block_bytes, 1, store.stored_layout)
         self._disk_calls: dict[asyncio.Future[Any], float] = {}  # The start time of each outstanding disk call, oldest first.
         self._opening = self.call_disk(partial(self._open_disks, directories)) if groups and directories else None
@@ -103,9 +117,9 @@ class Ranks:
         return asyncio.shield(call)
 
     async def can_use_disks(self) -> bool:
-        """Return whether any rank has disk files from an earlier release that can be read now.
+        """Return whether any of the per-rank KV files that earlier kvferry releases left on disk can be read now.
 
-        This waits briefly for the files to open. It returns False if that, or an earlier disk read, is taking too long.
+        This waits briefly for the files to open. It returns False if opening them, or a pending read, is taking too long.
         """
         now = asyncio.get_running_loop().time()
         seconds = next(iter(self._disk_calls.values()), now) + _DISK_SECONDS - now

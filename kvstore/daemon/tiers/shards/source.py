@@ -41,7 +41,10 @@ _MAX_READ_AHEAD_BYTES = 128 << 20
 
 
 class ShardSource:
-    """Assembles whole blocks from what the engine's ranks stored while each had its own pool. Event loop only."""
+    """Restores KV blocks that earlier kvferry releases stored as one shard per rank, by joining the shards.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
@@ -53,15 +56,18 @@ class ShardSource:
         self._has_converted = False
 
     async def bring(self, request: Acquire, stored: int, named: Named | None = None) -> int:
-        """Restore the blocks that follow ``request.keys[:stored]``, and return the new length of the cached prefix."""
+        """Extend the request's cached prefix by joining the per-rank KV shards that earlier releases stored.
+
+        ``stored`` is the number of blocks that are already cached. Return the new number.
+        """
         node = self._node
         if (ranks := self._find_ranks()) is None:
             return stored
         store = ranks.store
         tenant = hash_tenant(request.namespace)
         if any(node.order.floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
-            # The per-rank KV shards were stored by earlier releases, so they count as older than any erase. Restore nothing from
-            # them if this tenant or model has ever been erased.
+            # Restore nothing if this tenant's or model's data has ever been erased. These per-rank KV shards were stored by
+            # earlier kvferry releases without timestamps, so they count as older than any erase.
             return stored
         chains = (
             NamedChains(request, store.fingerprint, ranks.shards, named)
@@ -98,7 +104,10 @@ class ShardSource:
         return restored.stop
 
     def _find_ranks(self) -> Ranks | None:
-        """Return where the attached worker's ranks stored their per-rank blocks, or None if there can be none to convert."""
+        """Return a reader for the KV that earlier releases stored separately for each of the engine's tensor-parallel ranks.
+
+        Return None if no such KV can be read, for example because there is neither a disk nor an object store.
+        """
         node = self._node
         if (worker := node.worker_or_none) is None or not worker.shards or (node.disk is None and node.objects is None):
             return None
@@ -111,10 +120,11 @@ class ShardSource:
     async def _probe(
         self, replicas: Sequence[Rank], chains: Chains, stored: int, min_blocks: int | None, *, has_disks: bool
     ) -> bool:
-        """Check cheaply whether earlier releases stored per-rank KV shards of this prompt, before hashing it for all ranks.
+        """Return whether this prompt may be stored in the format of earlier releases, with one KV shard per TP rank.
 
-        Only ``replicas``, ranks that hold the same KV heads, are checked. Return True if one has the first uncached block on
-        disk, or has ``min_blocks`` leading blocks in the bucket, which is the shortest prefix that is worth downloading.
+        A full lookup hashes the prompt for every rank. This cheaper check covers only ``replicas``, a set of ranks with the same
+        KV heads. It succeeds if one of them has the first uncached block on disk, or has a prefix in the object store that is
+        long enough to be worth downloading (``min_blocks``).
         """
         for rank in replicas if has_disks else ():
             if rank.disk and (await chains.compute(rank.fingerprint, min_blocks or stored + 1))[stored] in rank.disk:
@@ -148,7 +158,10 @@ class _Reader:
         self._block_bytes = ranks.store.layout.block_bytes
 
     async def read(self, first: int) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Yield (buffer, number of blocks) from block ``first`` on, reading ahead, until a rank's shard of a block is missing."""
+        """Read and join the stored tensor-parallel shards of a prefix's blocks, starting at block ``first``.
+
+        This yields batches of whole blocks as (buffer, number of blocks), and stops at the first block that lacks a shard.
+        """
         size = self._block_bytes
         end = self._num_blocks
         runs = (range(max(at, first), min(at + RUN_BLOCKS, end)) for at in range(first - first % RUN_BLOCKS, end, RUN_BLOCKS))
@@ -181,9 +194,12 @@ class _Reader:
         return whole, min(await asyncio.gather(*(self._read_part(group, run, whole) for group in self._ranks.groups)))
 
     async def _read_part(self, replicas: Sequence[Rank], run: range, whole: Bytes) -> int:
-        """Copy one group of KV heads of the blocks ``run`` into ``whole``, and return how many leading blocks were found.
+        """Read one tensor-parallel shard of consecutive blocks, and return how many leading blocks were found.
 
-        All ranks in ``replicas`` stored these heads. If one lacks a block, the next rank is tried from that block on.
+        Args:
+            replicas: The ranks that each stored a copy of this shard. If one lacks a block, the next is tried from that block on.
+            run: The blocks' positions in the prompt.
+            whole: The buffer in which the shards are joined into complete blocks.
         """
         done = 0
         for read in (self._read_disk, self._read_object):
@@ -201,8 +217,8 @@ class _Reader:
     async def _read_object(self, rank: Rank, run: range, whole: Bytes) -> int:
         skip = run.start % RUN_BLOCKS
         size = rank.layout.block_bytes
-        # Per-rank objects always have exactly RUN_BLOCKS blocks, so a shorter range at the end of a prefix is never in the
-        # bucket.
+        # Earlier releases uploaded a rank's KV only in full objects of RUN_BLOCKS blocks. Leftover blocks at the end of a prefix
+        # are thus never in the bucket.
         if self._objects is None or run.stop % RUN_BLOCKS:
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
