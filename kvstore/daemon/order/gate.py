@@ -262,7 +262,9 @@ class Gate:
             # releases do not send the tenant when they migrate or replicate blocks.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
                 why = "it is unreachable or runs an earlier release, so it has not applied an erase"
-                raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
+                raise PeerUnavailableError(
+                    "the peer may still hold erased blocks", where=Where(peer=str(source.address)), why=why
+                )
         return False
 
     async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
