@@ -81,7 +81,11 @@ class _Call:
             audit.earlier.append(written)
         if self._destination:
             rehearsal = Rehearsal(self._auditor, self._targets, self._destination, self._build_body())
-            audit.served = await _INTERRUPTIONS[request.interruption](rehearsal)
+            try:
+                audit.served = await _INTERRUPTIONS[request.interruption](rehearsal)
+            finally:
+                # Resuming may have stored the KV of the output. The caller needs its tokens to evict that.
+                self.response.output_token_ids.extend(rehearsal.list_output())
             audit.reference = self._targets[0] if self._destination.is_sglang else None
         elif len(self._targets) == 1:
             sketch = await self._targets[0].collect(await self._serve_alone())

@@ -56,7 +56,7 @@ def name_ranks(*targets: Target) -> dict[str, int]:
 
 
 class Rehearsal:
-    """A stream that starts on the pair ``route`` and continues on ``destination``. Call one of its methods, once.
+    """A stream that starts on the pair ``route`` and continues on ``destination``. Call ``fail_over`` or ``move``, once.
 
     Each returns the KV on the instance that has handed it to the destination, if there is one, and then on the destination. It
     raises KvferryError if the stream did not continue.
@@ -97,6 +97,10 @@ class Rehearsal:
         unused = self._prefill if has_offer else self._decode
         await unused.collect(self._order.id)  # It would keep its sketch for minutes.
         return await self._collect(self._decode if has_offer else self._prefill)
+
+    def list_output(self) -> Sequence[int]:
+        """Return the IDs of the tokens that have been streamed so far."""
+        return self._request.list_output()
 
     async def _stream_until_moved(self, prefill: Target) -> Move | None:
         moving: asyncio.Future[Move | None] | None = None

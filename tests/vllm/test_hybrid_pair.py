@@ -142,6 +142,7 @@ async def test_audit_compares_a_migrated_recurrent_state_with_its_source(pair):
         answer = await asyncio.to_thread(audit, router.url, urls, make_prompts("moved", 1, 4)[0], **fields)
     assert (answer["outcome"], answer["coverage"]["notCompared"]) == ("right", []), answer
     assert int(answer["coverage"]["numExactTokens"]) > 4
+    assert len(answer["outputTokenIds"]) >= int(answer["coverage"]["numExactTokens"]) - 4, "verify needs them to evict their KV"
 
 
 @pytest.mark.vllm_ci
