@@ -372,7 +372,7 @@ class Exchange:
             self._changed.set()
 
     async def _send_page(self, peer: Peer, *, wants_news: bool) -> bool:
-        """Send a peer sidecar the next batch of records of which data was written, deleted or erased in bulk.
+        """Send a peer sidecar the next batch of this sidecar's records of clients' puts, deletes and bulk erases.
 
         The peer uses them to recognize its stale copies. Return whether this method must be called again.
         """

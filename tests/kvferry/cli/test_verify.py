@@ -73,7 +73,7 @@ def test_verify_report_does_not_leak_host_names_addresses_or_paths():
     assert "<b>" not in render_html(report)
 
 
-async def test_clean_up_evicts_all_stored_prompts_that_share_a_prefix():
+async def test_verify_evicts_all_its_test_prompts_afterwards_even_if_they_share_a_prefix():
     """A block has one token here, and is named by its prefix. An eviction removes only the batch that it names."""
     batches = [{(1,), (1, 2)}, {(1, 3)}, {(1, 3, 4), (1, 3, 4, 5)}, {(1, 3, 4, 5, 6)}]
 

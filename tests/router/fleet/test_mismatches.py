@@ -111,7 +111,7 @@ async def test_request_gets_503_without_a_decode_instance_even_if_an_sglang_weig
 
 
 @pytest.mark.parametrize("state", [{}, {"kvferry_unidentified_weights": "an update has begun"}], ids=["old", "updating"])
-async def test_sglang_request_waits_for_a_decode_instance_to_update_its_weights_if_the_other_is_incompatible(fleet, state):
+async def test_sglang_request_waits_for_a_decode_instance_to_update_its_weights_if_no_other_one_matches_the_prefill(fleet, state):
     await add_mismatched(fleet, "page_size", "d")
     fleet.engines["p"].info["weight_version"] = "2"
     fleet.engines["d"].info |= state

@@ -40,7 +40,10 @@ class _InitiatorLostError(Exception):
 
 
 class ServedShm(ServedLink):
-    """An inbound shared-memory link. Duplicates the descriptors, and raises ValueError or OSError if one is invalid."""
+    """A shared-memory connection that a peer has opened to this process.
+
+    It keeps its own duplicates of the file descriptors that it is given. Raises ValueError or OSError if one is invalid.
+    """
 
     def __init__(
         self,

@@ -53,11 +53,10 @@ class Chains:
         return self._keys[fingerprint][:num_blocks]
 
     async def compute_all(self) -> Sequence[BlockKey]:
-        """Compute the per-rank block keys under which earlier kvferry releases stored this prompt's KV.
+        """Compute and cache the per-rank block keys under which earlier kvferry releases stored this prompt's KV.
 
-        Return the request's own keys for the leading blocks that can be looked up that way. These end before the first block that
-        depends on more than tokens, such as a LoRA adapter or an image. The per-rank keys are computed without such inputs, so
-        they would find the wrong KV.
+        Those keys are computed from the tokens alone, so they would find the wrong KV for a block that also depends on a LoRA
+        adapter or an image. Return the blocks before the first such one, each named by its key in the current format.
         """
         keys = self._request.keys[: self.num_blocks]
         if not self._others:

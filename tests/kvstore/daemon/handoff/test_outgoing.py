@@ -390,7 +390,7 @@ async def test_invalid_layer_range_from_a_worker_fails_its_handoff_but_not_the_n
     assert world.broken == []
 
 
-async def test_corrupt_doorbell_ring_is_reported_once_and_later_handoffs_are_refused(world: World) -> None:
+async def test_corrupt_notification_queue_of_an_engine_is_reported_once_and_later_handoffs_are_refused(world: World) -> None:
     assert world.bells.descriptors is not None
     os.pwrite(world.bells.descriptors[0], b"\xff" * 8, 64)
     os.eventfd_write(world.bells.descriptors[1], 1)

@@ -40,7 +40,7 @@ def test_router_does_not_guess_cache_hits_unless_one_instance_clearly_caches_the
     assert estimate_hits(TURN, hits, records, 0) is None
 
 
-def test_cache_lookup_runs_if_the_conversations_instance_is_busy_or_down(records):
+def test_next_turn_does_not_simply_follow_its_conversation_to_a_busy_or_failed_instance(records):
     records["p0"].backlog.busy_until = 3
     records["p1"].is_ready = False
     assert estimate_hits(TURN, {"p0": 1}, records, 0) is None

@@ -45,7 +45,7 @@ def test_ring_buffer_has_a_memory_fence_between_accessing_an_entry_and_advancing
         assert states == [[True, False, True]] * 2
 
 
-def test_revocation_is_written_before_a_memory_fence_and_read_after_one(monkeypatch):
+def test_shared_flag_that_revokes_memory_access_is_written_before_a_fence_and_read_after_one(monkeypatch):
     with contextlib.closing(marks.Marks()) as shared, mmap.mmap(shared.fd, 0) as memory:
         seen = []
         monkeypatch.setattr(marks, "memory_fence", lambda: seen.append(memory[8]))
