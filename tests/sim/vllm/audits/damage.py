@@ -12,11 +12,13 @@ class Damage:
 
     Attributes:
         label: The layer.
+        token: The position of the damaged row, or None for a recurrent state.
         is_done: Whether any bytes have been changed.
     """
 
     def __init__(self, random, engine, prompt, loaded):
         self.kind = random.choice(KINDS)
+        self.token = None
         self.is_done = False
         self._random = random
         sequence = Sequence("", hash_text(None, None), [], len(prompt))
@@ -64,5 +66,6 @@ class Damage:
         other = (token, members[index - 2][1]) if self.kind == "head" else (self._random.choice(tokens), salt)
         key = int(sequence.mix(engine.weights))
         self.label = label.split()[0]
+        self.token = token
         self._words = [(int(sequence.hashes[at + 1]) * key + added) % 2**32 for at, added in ((token, salt), other)]
         self._nbytes = members[index + 1][0] + 4 - address

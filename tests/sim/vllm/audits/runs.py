@@ -9,6 +9,7 @@ from itertools import count
 
 from kvferry.common.protocol.audits import HANDOFF, PARAM, STORE, VERSION, Action, Order, Sketch, join_replies
 from kvferry.common.protocol.copies import compare_copy
+from kvferry.common.protocol.page_digests import list_replicas
 from kvferry.common.protocol.sketches import Outcome, measure_max_error
 from kvferry.router.audit.auditor import Audit, Auditor, Served
 from tests.sim.data_net import Violation
@@ -166,6 +167,8 @@ class _Run:
         if not (damage and damage.is_done):
             if verdict.outcome is not Outcome.RIGHT:
                 Violation(f"a healthy {copy.source} is {verdict.outcome}: {verdict.reason}")
+        elif verdict.outcome is Outcome.UNTESTED and copy.source == STORE and _replicas_disagree(source, damage):
+            self._counts["damage in an ambiguous row"] += 1
         elif verdict.first is None or verdict.first.part.layer != damage.label:
             found = verdict.first and verdict.first.part.layer
             Violation(f"{copy.source}: damage ({damage.kind}) in {damage.label} is {verdict.outcome}: {found} {verdict.reason}")
@@ -181,6 +184,22 @@ class _Run:
         self._counts[f"{copy.source} {verdict.outcome}"] += 1
         self._counts["first tokens"] += verdict.has_first_token
         return verdict
+
+
+def _replicas_disagree(source, damage):
+    """Return whether ranks with the same head hold different bytes in the damaged row, so that its source is uncertain.
+
+    The simulated model writes only a few words of a row. The others can be left over from a recurrent state, which is sharded.
+    """
+    if damage.token is None:
+        return False
+    for (kind, _), replicas in list_replicas(source.digests).items():
+        row = damage.token // kind.row_tokens
+        holders = [each for each in replicas if damage.label in dict(each.names)]
+        digests = {each.sum_layers(range(row, row + 1))[0].item() for each in holders}
+        if len(digests) > 1:
+            return True
+    return False
 
 
 def _may_be_source(other, sent):
