@@ -28,6 +28,7 @@ class Cutter:
         has_plugin: Whether to pass kvferry's headers on. Without them, the engine seems to lack the plug-in.
         trails: Those of the resumed streams.
         spoils_offers: Whether to replace the addresses in offers of KV with a malformed one.
+        overrides: Each request for a hand-off on SGLang takes the next of these, whose fields replace its own.
     """
 
     target: str
@@ -39,6 +40,7 @@ class Cutter:
     has_plugin: bool = False
     is_leaving: bool = False
     spoils_offers: bool = False
+    overrides: list = field(default_factory=list)
     trails: list = field(default_factory=list)
     num_held: int = 0
     num_offers: int = 0
@@ -66,7 +68,10 @@ class Cutter:
         if headers.get("x-kvferry-trail", "").startswith("resume "):
             self.trails.append([*map(json.loads, (await request.json())["kvferry_trail"].splitlines())])
             self.num_offers += "addresses" in headers["x-kvferry-trail"]
-        async with self._session.request(request.method, url, data=await request.read(), headers=headers) as source:
+        data = await request.read()
+        if self.overrides and b'"bootstrap_room"' in data:
+            data = json.dumps(json.loads(data) | self.overrides.pop(0)).encode()
+        async with self._session.request(request.method, url, data=data, headers=headers) as source:
             headers = {"content-type": source.content_type, **self._select(source.headers)}
             headers.pop("x-kvferry-weights", None)  # As just after an update, only the engines can tell that weights differ.
             if self.is_leaving:

@@ -13,6 +13,7 @@ from tests.fakes.agent_streams import (
     CHAT,
     COMMON_CASES,
     FEW_LETTERS,
+    MESSAGES,
     ONLY_BYTES,
     RESPONSES,
     TEXT,
@@ -29,7 +30,8 @@ from tests.fakes.agent_streams import (
 )
 from tests.fakes.cluster import eventually
 from tests.fakes.failover import Cutter
-from tests.sglang.checks import count_held, count_prefilled, read_tokens
+from tests.sglang.checks import assert_idle, count_held, count_prefilled, read_tokens
+from tests.sglang.rollouts import slowed
 from tests.sglang.servers import wait_until
 
 # Seeds need deterministic inference, which does not run on a CPU.
@@ -82,6 +84,42 @@ async def test_resumed_stream_parses_its_tool_call_correctly_when_scheduler_outp
             decode.post("/slow_down", forward_sleep_time=None).raise_for_status()
         assert summarize(CHAT, await reading) == expected
         assert await count(router, "resumed") >= 1
+
+
+@pytest.mark.parametrize("has_plugin", [True, False], ids=["trail", "no trail"])
+@pytest.mark.parametrize("path", [CHAT, RESPONSES, MESSAGES])
+async def test_stream_is_retried_if_its_handoff_fails(agents, path, has_plugin):
+    decode = agents.decodes[0]
+    case = build_case(path, 4)
+    async with (
+        cutting(agents.prefill.url, decode.url, engine=Engine.SGLANG) as (router, cutter),
+        contextlib.aclosing(Sdks(router.url)) as sdks,
+    ):
+        cutter.has_plugin = has_plugin
+        expected = summarize(path, await sdks.read(*case))
+        cutter.overrides = [{"bootstrap_port": decode.bootstrap_port}]  # A decode instance does not listen on its port.
+        assert summarize(path, await sdks.read(*case)) == expected
+        assert not cutter.overrides
+        assert not any(record.cooldown_seconds for record in router.router.cluster.registry.records.values())
+    assert_idle(agents.prefill, decode)
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+async def test_stream_is_not_retried_if_its_handoff_is_aborted(agents, side):
+    decode = agents.decodes[0]
+    aborting = agents.prefill if side == "prefill" else decode
+    assert_idle(agents.prefill, decode)
+    async with (
+        cutting(agents.prefill.url, decode.url, engine=Engine.SGLANG) as (router, _),
+        contextlib.aclosing(Sdks(router.url)) as sdks,
+    ):
+        with slowed(agents.prefill, 4):
+            reading = asyncio.create_task(sdks.read(*build_case(RESPONSES, 4)))
+            await eventually(lambda: count_held(decode), "the request waits for its KV", 60)
+            aborting.post("/abort_request", abort_all=True).raise_for_status()
+            events = await reading
+    assert events[-1]["type"] == "response.failed"
+    assert_idle(agents.prefill, decode)
 
 
 async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(agents):

@@ -251,7 +251,7 @@ class ProxyAttempt(ABC, Generic[M]):
         if not (self._has_output or self._is_resumed or self._pair.is_aggregated):
             # Hold back the opening events, which precede the hand-off. Once the client had them, a failure could no longer be
             # retried.
-            opening, events = split_opening(events)
+            opening, events = self._split_opening(events)
             self._opening += opening
             if not events:
                 return
@@ -274,6 +274,10 @@ class ProxyAttempt(ABC, Generic[M]):
         await self._recorder.relay(events, self._find_failure, partial(self._emit_output, is_first=is_first))
         if failure and not self._recorder.has_stopped:
             raise failure
+
+    def _split_opening(self, events: bytes) -> tuple[bytes, bytes]:
+        """Return the leading events that the engine sends even if the hand-off fails, and the rest of a batch."""
+        return split_opening(events)
 
     async def _emit_output(self, output: bytes, *, is_first: bool) -> None:
         """Queue output for the client. Empty output stands for tokens that produced no visible event, and is usually dropped.

@@ -39,6 +39,9 @@ _CHAT_PATH = "/v1/chat/completions"
 _CHAT_IDS_HEADER = "x-kvferry-token-ids"
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 _WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
+# The error message of a failed stream on the Messages or Responses API. The latter's event also repeats parts of the request.
+_TYPED_ERROR = re.compile(rb'event: (?:error|response\.failed)\n.*?"error": ?\{[^{}]*?"message": ?"((?:[^"\\]|\\.)*)')
+_EMPTY_MESSAGE_START = re.compile(rb'event: message_start\n.*"input_tokens": ?0\b.*\n\n')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
 # An abort on the prefill instance reaches the decode instance as a failed transfer, before the prefill instance has responded.
@@ -207,6 +210,12 @@ class _Attempt(ProxyAttempt[Monitor]):
             return InvalidRequestError("the request was aborted on the decode instance", where=Where(peer=self._decode))
         return await super()._judge(withheld)
 
+    def _split_opening(self, events: bytes) -> tuple[bytes, bytes]:
+        """Also hold back a ``message_start`` without usage, which the Messages API sends just before an error."""
+        if found := _EMPTY_MESSAGE_START.match(events):
+            return found[0], events[found.end() :]
+        return super()._split_opening(events)
+
     def _get_headers(self, name: str) -> dict[str, str]:
         asks_for_ids = name == self._decode and self._call.path == _CHAT_PATH and self._recorder.needs_token_ids
         headers = {_CHAT_IDS_HEADER: "1"} if asks_for_ids else {}
@@ -295,9 +304,16 @@ class _Attempt(ProxyAttempt[Monitor]):
 
 
 def _find_opening_error(events: bytes) -> str | None:
-    """Return the failure in a stream's first events. The Anthropic API's error events have no status code."""
-    found = _TRANSFER_ERROR.search(events.partition(b"event: error\n")[2].decode(errors="replace"))
-    return found[0] if found else find_stream_error(events)
+    """Return the failure in a stream's first events that calls for a retry, if any.
+
+    Errors of the Messages and Responses APIs have no status code, so a failed transfer is recognized by its message. SGLang also
+    reports an operator's abort as one, which the client is to get.
+    """
+    error = _TYPED_ERROR.search(events)
+    if error is None:
+        return find_stream_error(events)
+    message = error[1].decode(errors="replace")
+    return message if _TRANSFER_ERROR.search(message) and _ABORT_REASON not in message else None
 
 
 @contextlib.contextmanager

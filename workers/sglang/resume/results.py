@@ -18,6 +18,7 @@ __all__ = ["Results", "read_logprobs"]
 _CHOSEN = "output_token_logprobs"
 _TOP = "output_top_logprobs"
 _NUM_LOGPROBS = "output_token_logprobs_length"
+_REQUESTED_ABORT = "Aborted by AbortReq"  # During a hand-off, SGLang reports /abort_request with this and status 500.
 
 Result = dict[str, Any]
 
@@ -76,10 +77,7 @@ class Results:
         """
         reason = self.keep_cache_hits(result)["meta_info"].get("finish_reason")
         if reason and reason["type"] == "abort":
-            # SGLang has aborted the request. Report a mid-stream failure to the router only if the response already has output.
-            # Without output there is nothing to resume, and the router retries it as an ordinary request.
-            if self._cached or self._earlier:
-                self._stream.fail(int(reason.get("status_code") or 0), str(reason.get("message")))
+            self._report_abort(int(reason.get("status_code") or 0), str(reason.get("message")))
             yield result
             return
         yield from self._replay(result)
@@ -93,6 +91,16 @@ class Results:
         if self._is_incremental:
             self._char_offset = self._char_offset + len(result["text"])
             self._token_offset = num_tokens
+
+    def _report_abort(self, status: int, message: str) -> None:
+        """Let the router decide what follows an abort, if the stream has output or the server is at fault.
+
+        The router needs the status even before the first token, because the Messages and Responses APIs leave it out of their
+        events. An invalid request or an operator's abort then ends with SGLang's own events.
+        """
+        is_server_error = status >= 500 and _REQUESTED_ABORT not in message
+        if self._cached or self._earlier or is_server_error:
+            self._stream.fail(status, message)
 
     def _truncate(self, result: Result, num_tokens: int, num_chars: int) -> Result:
         """Return an engine result cut back to an earlier length of the output."""

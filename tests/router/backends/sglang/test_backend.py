@@ -51,11 +51,31 @@ class FakeSglang:
         fails = len(self.bodies) <= self.num_failures
         result = {"error": {"message": f"KVTransferError: {self.cause}", "code": 500}} if fails else self.result
         await asyncio.sleep(self.seconds)
+        if body.get("stream") and request.path in ("/v1/responses", "/v1/messages"):
+            return await send_typed_events(request, result["error"]["message"] if fails else None)
         if body.get("stream"):
             return web.Response(text=f"data: {json.dumps(result)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
         if fails and request.path == "/v1/responses":
             return web.json_response({"error": {"message": f"500: {result['error']['message']}", "code": 400}}, status=400)
         return web.json_response(result, status=500 if fails else 200)
+
+
+async def send_typed_events(request, failure):
+    """Stream an empty response of the Responses or Messages API. Both open the stream before they report a ``failure``."""
+    if request.path == "/v1/responses":
+        error = {"code": "server_error", "message": failure}
+        ending = {"response.failed": {"response": {"error": error}}} if failure else {"response.completed": {}}
+        events = {"response.created": {}, "response.in_progress": {}, **ending}
+    else:
+        ending = {"error": {"error": {"type": "api_error", "message": failure}}} if failure else {}
+        events = {"message_start": {"message": {"usage": {"input_tokens": 0}}}, **ending, "message_stop": {}}
+    response = web.StreamResponse(headers={"content-type": "text/event-stream"})
+    await response.prepare(request)
+    with contextlib.suppress(ConnectionError):
+        for name, fields in events.items():
+            await response.write(f"event: {name}\ndata: {json.dumps({'type': name, **fields})}\n\n".encode())
+            await asyncio.sleep(0.01)  # The router then reads each event separately.
+    return response
 
 
 @contextlib.asynccontextmanager
@@ -176,6 +196,19 @@ async def test_failed_transfer_that_the_responses_api_reports_as_400_is_retried(
     async with serve_pair() as (cluster, _, decode):
         decode.num_failures = 1
         assert (await cluster.http.post("/v1/responses", json={"input": "a"})).status_code == 200
+
+
+@pytest.mark.parametrize(("cause", "is_retried"), [("link down", True), ("Aborted by AbortReq.", False)])
+@pytest.mark.parametrize(("path", "opening"), [("/v1/responses", "response.created"), ("/v1/messages", "message_start")])
+async def test_transfer_that_fails_after_the_stream_opens_is_retried_unless_aborted(path, opening, cause, is_retried):
+    async with serve_pair() as (cluster, _, decode):
+        decode.num_failures = 2
+        decode.cause = cause
+        response = await cluster.http.post(path, json={"stream": True})
+        assert response.text.count(f"event: {opening}\n") == 1
+        assert (cause not in response.text) == is_retried
+        assert len(decode.bodies) == (3 if is_retried else 1)
+        assert not any(record.cooldown_seconds for record in cluster.router.cluster.registry.records.values())
 
 
 async def test_routed_experts_are_refused_if_only_one_instance_returns_them():

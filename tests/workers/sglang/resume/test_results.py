@@ -3,10 +3,12 @@
 import copy
 from itertools import accumulate, pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.common.protocol.trails import Action, Record
+from kvferry.router.backends.proxy.resume.trail import split_withheld
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.resume.results import Results
 
@@ -47,3 +49,32 @@ def test_resumed_stream_yields_the_same_results_as_the_original(texts, data, is_
     resumed = Stream(Action.RESUME, [Record(outputs=tuple(first._pending[:cut]))])
     assert follow(resumed, texts, restored, is_incremental=is_incremental, cached=8, merged=merged) == expected
     assert resumed._pending == first._pending[cut:]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("status", "message", "is_withheld"),
+    [
+        (500, "KVTransferError: link down", True),
+        (503, "The request queue is full.", True),
+        (500, "KVTransferError: Aborted by AbortReq.", False),
+        (400, "The prompt is too long.", False),
+        (None, "Aborted", False),
+    ],
+)
+def test_only_a_server_error_is_withheld_before_the_first_token(status, message, is_withheld, is_resumed):
+    opening = b'event: response.created\ndata: {"type":"response.created"}\n\n'
+    stream = Stream(Action.RECORD)
+    stream.rewrite(opening)
+    if is_resumed:
+        stream = Stream(Action.RESUME, [Record(stream.events.checksum)])
+        assert stream.rewrite(opening) == b""
+    result = {"meta_info": {"finish_reason": {"type": "abort", "status_code": status, "message": message}}}
+    assert list(Results(stream, is_incremental=False).follow(result)) == [result]
+    sent = stream.rewrite(b'event: response.failed\ndata: {"type":"response.failed"}\n\n')
+    events, withheld = split_withheld(sent + stream.close())
+    if is_withheld:
+        assert (events, withheld.status, withheld.message) == (b"", status, message)
+    else:
+        assert events.startswith(b"event: response.failed")
+        assert withheld is None
