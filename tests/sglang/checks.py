@@ -62,6 +62,11 @@ class Pair:
             return self.decode.generate(*arguments, **fields)
 
 
+def wait_for_handoff(prefill, decode):
+    """Wait until a pair works again. A rank that was frozen responds to HTTP before it has re-attached to its sidecar."""
+    wait_until(lambda: Pair(prefill, decode).generate(PROMPTS[1], 1).is_success, "the pair hands off again")
+
+
 def flush(server):
     wait_until(lambda: server.post("/flush_cache").is_success, "the cache is flushed")
 

@@ -25,6 +25,7 @@ from tests.sglang.checks import (
     open_room,
     read_tokens,
     rooms,
+    wait_for_handoff,
 )
 from tests.sglang.servers import PAGE_SIZE, wait_until
 
@@ -147,6 +148,7 @@ def test_aborted_nixl_read_that_completes_late_corrupts_no_other_request(direct)
     assert_idle(direct.decode)
     # The latest prompts fill the radix cache, so they now decode from every page that the aborted request did not hold.
     assert [read_tokens(pair.generate(prompt)) for prompt in reversed(REFILL)] == direct.refill[::-1]
+    wait_for_handoff(direct.prefill, direct.decode)
     assert read_tokens(Pair(direct.prefill, direct.decode).generate(ABORTED)) == direct.expected[0]
 
 
@@ -165,6 +167,7 @@ def test_pages_of_a_stalled_nixl_read_stay_reserved_through_flush_memory_release
     finally:
         decode.post("/continue_generation")
     assert_idle(decode)
+    wait_for_handoff(direct.prefill, decode)
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])

@@ -10,9 +10,9 @@ import pytest
 
 from tests.fakes.agent_streams import CHAT, MESSAGES, ONLY_BYTES, QUESTION, RESPONSES, TEXT, TOOLS, build_case
 from tests.fakes.cluster import eventually
-from tests.sglang.checks import assert_idle, count_held, count_prefilled, count_running, flush
+from tests.sglang.checks import assert_idle, count_held, count_prefilled, count_running, flush, wait_for_handoff
 from tests.sglang.rollouts import Rollout, list_tokens, paused, send_trail, slowed, wait_for_outcome
-from tests.sglang.servers import AGENT_FLAGS, Servers
+from tests.sglang.servers import AGENT_FLAGS, Servers, wait_until
 from tests.support.tiny_models import add_tool_calls, tiny_llama
 
 ENDLESS = {"ignore_eos": True, **ONLY_BYTES}
@@ -206,6 +206,14 @@ async def test_request_migrates_to_an_instance_with_other_defaults_but_not_to_on
     assert "tool parser" in caplog.text
 
 
+def thaw_prefill(agents):
+    """Continue the stopped prefill instance, and wait until the next test can use it."""
+    agents.prefill.signal(signal.SIGCONT)
+    for decode in agents.decodes:
+        wait_for_handoff(agents.prefill, decode)
+    wait_until(lambda: agents.router.generate([70], 1).is_success, "the shared router uses the instance again")
+
+
 @pytest.mark.parametrize("is_known", [True, False], ids=["down", "just died"])
 async def test_request_migration_needs_no_prefill_instance(agents, is_known):
     async with roll(agents) as rollout:
@@ -214,7 +222,7 @@ async def test_request_migration_needs_no_prefill_instance(agents, is_known):
             reading = await rollout.start(LONG)
             await rollout.use(*agents.decodes, *([] if is_known else [agents.prefill]))
             agents.prefill.signal(signal.SIGSTOP)
-            rollout.callback(agents.prefill.signal, signal.SIGCONT)
+            rollout.push_async_callback(asyncio.to_thread, thaw_prefill, agents)
             rollout.cutters[agents.decodes[0]].is_leaving = True
             assert await asyncio.wait_for(reading, 60) == expected
         assert await rollout.count("moved") == 1
