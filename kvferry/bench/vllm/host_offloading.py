@@ -63,6 +63,10 @@ class _HostWorker(OffloadingWorker):  # type: ignore[misc]
     def wait(self, job_ids: set[int]) -> None:
         wait([part for job_id in job_ids for part in self._jobs.get(job_id, ())])
 
+    def make_compute_wait(self, job_ids: set[int]) -> None:
+        """Block until the copies have ended, because a CPU has no stream that could wait for them. vLLM 0.36 requires this."""
+        self.wait(job_ids)
+
     def shutdown(self) -> None:
         self._threads.shutdown()
 
