@@ -15,6 +15,7 @@ os.environ.update(
     TRITON_INTERPRET="1",
     CUDA_VISIBLE_DEVICES="",  # vLLM accepts a Triton without a driver only if all GPUs are hidden.
     TORCHDYNAMO_DISABLE="1",
+    TORCH_COMPILE_DISABLE="1",  # Without --enforce-eager, vLLM would import its compiler, which fails in this environment.
 )
 
 
