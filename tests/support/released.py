@@ -11,14 +11,18 @@ COMMIT = "0a052db"
 COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033")
 
 
+def extract(directory, commit, *paths):
+    """Write the ``paths`` of ``commit`` into ``directory``. A missing commit skips the test, and a missing path fails it."""
+    git = shutil.which("git") or pytest.skip("needs git")
+    if subprocess.run([git, "cat-file", "-e", commit], cwd=ROOT, capture_output=True, check=False).returncode:
+        pytest.skip(f"needs commit {commit} in the git history")
+    archive = subprocess.check_output([git, "archive", commit, *paths], cwd=ROOT)
+    subprocess.run([shutil.which("tar"), "-x"], input=archive, cwd=directory, check=True)
+
+
 def check_out(directory, commit=COMMIT, *other_paths):
     """Extract one of ``COMMITS``, and return a command prefix that makes Python import it. Skips without the history."""
-    git = shutil.which("git") or pytest.skip("needs git")
-    packages = ("kvferry", "kvstore", "proto", "router", "transfer", "workers", *other_paths)
-    archive = subprocess.run([git, "archive", commit, *packages], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs commit {commit} in the git history")
     directory.mkdir()
-    subprocess.run([shutil.which("tar"), "-x"], input=archive.stdout, cwd=directory, check=True)
+    extract(directory, commit, "kvferry", "kvstore", "proto", "router", "transfer", "workers", *other_paths)
     # The tree has no compiled core, so it runs its pure-Python fallback.
     return ("env", f"--chdir={directory}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={directory}")

@@ -1,16 +1,14 @@
 """Installs the chart's optional workloads and routes into a real kube-apiserver, and upgrades the released chart."""
 
-import shutil
-import subprocess
-
 import pytest
 import yaml
 from cryptography import x509
 
 from tests.support import released
-from tests.system.deploy.helm import CHART, HelmError, decode, list_pod_templates
+from tests.system.deploy.helm import HelmError, decode, list_pod_templates
 from tests.system.deploy.test_chart import ALL_VALUES, NIXL
 
+RELEASED_VALUES = "tests/deploy/all-values.yaml"  # The path in the released commits.
 STORE = {"storeBytes": "1Gi", "diskBytes": "16Gi", "diskVolume": {"persistent": True, "storageClass": "local-nvme"}}
 MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monitoring:9090"}
 
@@ -18,12 +16,7 @@ MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monito
 @pytest.fixture(scope="module", params=released.COMMITS[1:])
 def released_chart(tmp_path_factory, request):
     folder = tmp_path_factory.mktemp("released")
-    git = shutil.which("git") or pytest.skip("needs git")
-    paths = ("docker", "tests/system/deploy/all-values.yaml")
-    archive = subprocess.run([git, "archive", request.param, *paths], cwd=CHART.parents[1], capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs commit {request.param} in the git history")
-    subprocess.run([shutil.which("tar"), "-x"], input=archive.stdout, cwd=folder, check=True)
+    released.extract(folder, request.param, "docker", RELEASED_VALUES)
     return folder / "docker/chart"
 
 
@@ -37,7 +30,7 @@ def released_chart(tmp_path_factory, request):
     ],
 )
 def test_chart_of_an_earlier_release_upgrades_in_place(apiserver, released_chart, case, flags):
-    everything = yaml.safe_load((released_chart.parents[1] / "tests/system/deploy/all-values.yaml").read_text())
+    everything = yaml.safe_load((released_chart.parents[1] / RELEASED_VALUES).read_text())
     values = {"defaults": {}, "sglang": {"engine": {"kind": "sglang"}}, "everything": everything}[case]
     namespace = apiserver.create_namespace("privileged")
     apiserver.install(namespace, values, *(flag for flag in flags if "server-side" in flag), chart=released_chart)
