@@ -175,6 +175,7 @@ def _take_control(connection, violations, frozen_from):
             EarlyPrefixes(scheduler, model, violations.put, lambda name: outputs.append((name, [], None)))
         if is_first:
             type(scheduler.request_receiver)._pull_raw_reqs = pull
+        gc.freeze()  # Each flush of the cache runs a full collection.
         run_event_loop(scheduler)
 
     SenderWrapper.send_output = send_output

@@ -33,6 +33,7 @@ from tests.sim.sglang.model import continue_prompt
 from tests.sim.sglang.plan import CROWDING_TOKENS, DECODE, FREEZES, PREFILL, SIDES, Plan, Request, add_stalled_request
 
 _BOOTSTRAP_PORT = 19000  # Below the ports of the test servers, which may share the network namespace.
+_RENDEZVOUS_PORTS = {PREFILL: 19001, DECODE: 19002}  # Instances that start together could draw the same free port.
 _LIVENESS_SECONDS = 120
 _FREEZE_SECONDS = 5  # A longer freeze can make a test pattern time out, which suspends its path.
 _ROUTER_TICKS = 30  # A router aborts a request this long after one side has failed it or turned out not to have it.
@@ -151,6 +152,7 @@ class World(ExitStack):
                 f"--model-path={model}",
                 f"--disaggregation-mode={side}",
                 f"--disaggregation-bootstrap-port={_BOOTSTRAP_PORT}",
+                f"--nccl-port={_RENDEZVOUS_PORTS[side]}",
             ]
             environment = {
                 "KVFERRY_SOCKET_DIR": str(directory / side),
@@ -192,6 +194,9 @@ class World(ExitStack):
         for flight in flights:
             found += flight.check_computation()
             flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
+            if self._has_decode_stages and self._was_short:
+                # SGLang retracts only within a microbatch, and aborts its last request if the others hold the memory.
+                flight.may_fail |= "Out of memory even after retracting" in str(flight.ends.get(DECODE))
             if flight.report.difference == "room":
                 self.counts["no room"] += 1
                 # Three crowding requests fit into every family's pool and batch. The margin covers partial pages.
@@ -320,12 +325,14 @@ class World(ExitStack):
             assert self._has_decode_stages or self._was_short or DECODE in old.ends, f"{old.name} is not offered"
             return
         move = old.request.move
-        earlier = msgspec.json.encode(Output(old.tokens[: len(old.tokens) - move.num_behind])).decode()
+        # A trail ends with a whole output. That has two tokens if the instance holds back the first one.
+        num_earlier = min(length for length in old.reports if length >= len(old.tokens) - move.num_behind)
+        earlier = msgspec.json.encode(Output(old.tokens[:num_earlier])).decode()
         request = old.request._replace(arrivals={DECODE: tick + 3}, aborts={}, move=None)
         new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text, MOVE: "true"})
         flights[new.name] = new
-        new.may_fail = offer.is_suspended and move.num_behind
-        new.num_earlier = len(old.tokens) - move.num_behind
+        new.may_fail = offer.is_suspended and num_earlier < len(old.tokens)
+        new.num_earlier = num_earlier
         new.earlier = _build_computation(old.reports[new.num_earlier], move.obstacle)
         new.original = old
         new.obstacle = move.obstacle
