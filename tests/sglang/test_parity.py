@@ -106,25 +106,40 @@ def test_router_returns_sglangs_server_info_without_the_launch_command(fleet, pa
     assert "launch_command" not in fleet.router.get(path).text
 
 
-@pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.parametrize("path", PATHS)
-def test_abort_on_the_prefill_instance_is_not_retried(fleet, path, stream):
+def abort_during_handoff(fleet, side, path, stream):
+    """Abort a request on one instance, check that the router does not retry it, and return its response."""
+
     def has_started():
         return fleet.prefill.get("/v1/loads").json()["loads"][0]["num_used_tokens"]
 
     assert_idle(fleet.prefill, fleet.decode)
-    body = build_body("x" * 800, path) | {"cache_salt": f"abort {path[-8:]} {stream}".replace("/", ""), "stream": stream}
+    body = build_body("x" * 800, path) | {"cache_salt": f"{side} {path[-8:]} {stream}".replace("/", ""), "stream": stream}
     retries = fleet.router.sum_metric("kvferry_request_retries_total")
     fleet.prefill.post("/slow_down", forward_sleep_time=1)  # The prompt takes seven steps.
     with ThreadPoolExecutor(1) as pool:
         try:
             sending = pool.submit(Case(path, body).send, fleet.router.url)
             wait_until(has_started, "prefill has started")
-            fleet.prefill.post("/abort_request", abort_all=True).raise_for_status()
+            getattr(fleet, side).post("/abort_request", abort_all=True).raise_for_status()
         finally:
             fleet.prefill.post("/slow_down", forward_sleep_time=None)
     response = sending.result()
     assert fleet.router.sum_metric("kvferry_request_retries_total") == retries
+    return response
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("path", PATHS)
+def test_abort_on_the_decode_instance_is_not_retried(fleet, path, stream):
+    response = abort_during_handoff(fleet, "decode", path, stream)
+    assert "abort" in response.text.lower()
+    assert_idle(fleet.prefill, fleet.decode)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("path", PATHS)
+def test_abort_on_the_prefill_instance_is_not_retried(fleet, path, stream):
+    response = abort_during_handoff(fleet, "prefill", path, stream)
     last = json.loads([line for line in response.text.splitlines() if "{" in line][-1].removeprefix("data: "))
     if path == "/v1/messages":
         assert '{"type":"error"' in response.text

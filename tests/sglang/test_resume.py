@@ -30,7 +30,7 @@ from tests.fakes.agent_streams import (
 )
 from tests.fakes.cluster import eventually
 from tests.fakes.failover import Cutter
-from tests.sglang.checks import assert_idle, count_held, count_prefilled, read_tokens
+from tests.sglang.checks import assert_idle, count_held, count_prefilled, open_room, read_tokens
 from tests.sglang.rollouts import slowed
 from tests.sglang.servers import wait_until
 
@@ -86,7 +86,16 @@ async def test_resumed_stream_parses_its_tool_call_correctly_when_scheduler_outp
         assert await count(router, "resumed") >= 1
 
 
-@pytest.mark.parametrize("has_plugin", [True, False], ids=["trail", "no trail"])
+@pytest.mark.sglang_ci
+def test_messages_api_names_a_failed_handoff(agents):
+    decode = agents.decodes[0]
+    room = open_room(decode)  # A decode instance does not listen on its port.
+    response = decode.post(MESSAGES, model="tiny", max_tokens=4, messages=[{"role": "user", "content": "Hi"}], **room)
+    assert response.status_code == 500
+    assert response.json()["error"]["message"].startswith("KVTransferError")
+
+
+@pytest.mark.parametrize("has_plugin", [pytest.param(True, marks=pytest.mark.sglang_ci), False], ids=["trail", "no trail"])
 @pytest.mark.parametrize("path", [CHAT, RESPONSES, MESSAGES])
 async def test_stream_is_retried_if_its_handoff_fails(agents, path, has_plugin):
     decode = agents.decodes[0]

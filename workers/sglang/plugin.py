@@ -44,6 +44,7 @@ def register() -> None:
     hooks.add_model_info(BACKEND, _describe_weights)
     hooks.run_in_any_api_server(_add_report_route)
     hooks.run_in_api_server(BACKEND, _add_chat_ids)
+    hooks.run_in_api_server(BACKEND, _report_transfer_errors)
     hooks.observe_tokenizer_manager(BACKEND, _add_resume)
 
 
@@ -173,6 +174,16 @@ def _add_chat_ids() -> None:
     from kvferry.workers.sglang.compat import chat_streams
 
     chat_streams.add_token_ids()
+
+
+def _report_transfer_errors() -> None:
+    if missing := find_missing(needs.TRANSFER_ERRORS):
+        reason = f"/v1/messages needs {missing[0].name} to report a failed hand-off; other routes are not affected"
+        report_off(OptionalFeature.FAILOVER, reason)
+        return
+    from kvferry.workers.sglang.compat.transfer_errors import report_transfer_errors
+
+    report_transfer_errors()
 
 
 def _check_token_ids(input_ids: Sequence[int], vocab_size: int) -> None:

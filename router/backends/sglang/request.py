@@ -141,6 +141,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self.named: dict[str, int | None] = {}  # The rank that the client has named on each instance, if any.
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
         self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.
+        self._has_send_failed = False  # Whether the prefill instance has reported a failed transfer.
         self._decode_body: Outgoing = b""
         self._is_answered = False
         self._revisited = request.visited.intersection(pair.key)
@@ -164,6 +165,7 @@ class _Attempt(ProxyAttempt[Monitor]):
                     self.ranks.release(self._prefill)
         except PeerUnavailableError as error:
             if error.where.stage is Stage.HANDOFF:
+                self._has_send_failed = True
                 await asyncio.sleep(_DECODE_ERROR_SECONDS)
             raise
         if is_aborted(self._call.path, answer):
@@ -187,10 +189,16 @@ class _Attempt(ProxyAttempt[Monitor]):
             await asyncio.wait(
                 {self._prefilled}, timeout=_ABORT_SECONDS if "abort" in error.why.lower() else _UNEXPLAINED_SECONDS
             )
-            if not (_ABORT_REASON in error.why and self._prefilled.done() and self._prefilled.result()):
+            if _ABORT_REASON not in error.why:
                 raise
-            await self._report_abort(self._prefilled.result())
-            return None
+            if self._prefilled.done() and self._prefilled.result():
+                await self._report_abort(self._prefilled.result())
+                return None
+            # SGLang gives the same reason if it cannot reach the bootstrap server. That calls for a retry, and the prefill
+            # instance never learns of it.
+            if self._has_send_failed:
+                raise self._build_decode_abort() from None
+            raise
 
     def abort(self, why: str) -> None:
         """Only stop counting the attempt, because SGLang aborts a request whose connection has closed."""
@@ -207,8 +215,11 @@ class _Attempt(ProxyAttempt[Monitor]):
     async def _judge(self, withheld: Withheld) -> Exception | None:
         """Also end a stream that is aborted during its failover. Another attempt would undo the abort."""
         if not withheld.status and not withheld.events and not self._is_arriving():
-            return InvalidRequestError("the request was aborted on the decode instance", where=Where(peer=self._decode))
+            return self._build_decode_abort()
         return await super()._judge(withheld)
+
+    def _build_decode_abort(self) -> InvalidRequestError:
+        return InvalidRequestError("the request was aborted on the decode instance", where=Where(peer=self._decode))
 
     def _split_opening(self, events: bytes) -> tuple[bytes, bytes]:
         """Also hold back a ``message_start`` without usage, which the Messages API sends just before an error."""

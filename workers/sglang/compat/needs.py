@@ -286,6 +286,11 @@ CACHE_FEED = _list_needs(
     },
 )
 
+TRANSFER_ERRORS = _list_needs(
+    "to report a failed hand-off on /v1/messages",
+    {"entrypoints.anthropic.serving:": "_scrub_error_message(message) _scrub_error_message(status_code)"},
+)
+
 MODEL_NAMES = _list_needs(
     "to keep the model's name valid after a weight update",
     {"entrypoints.openai.serving_responses:": "OpenAIServingResponses._known_model_names"},

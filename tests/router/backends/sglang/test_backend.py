@@ -164,6 +164,28 @@ async def test_abort_on_the_prefill_instance_is_not_retried(stream):
 
 
 @pytest.mark.parametrize("stream", [False, True])
+async def test_abort_on_the_decode_instance_during_a_handoff_is_not_retried(stream):
+    async with serve_pair() as (cluster, prefill, decode):
+        decode.num_failures = 1
+        decode.cause = "Aborted by AbortReq."
+        prefill.num_failures = 1
+        prefill.seconds = 0.4
+        response = await cluster.complete(stream=stream)
+        assert "aborted" in response.text.lower()
+        assert len(decode.bodies) == 1
+
+
+async def test_unreachable_bootstrap_server_is_retried_although_sglang_reports_an_abort(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.sglang.request._ABORT_SECONDS", 0.01)
+    async with serve_pair() as (cluster, prefill, decode):
+        decode.num_failures = 1
+        decode.cause = "Aborted by AbortReq."
+        prefill.seconds = 2
+        assert (await cluster.complete()).json()["text"] == "decode"
+        assert len(decode.bodies) == 2
+
+
+@pytest.mark.parametrize("stream", [False, True])
 async def test_parallel_samples_get_their_own_bootstrap_rooms_and_are_retried_separately(stream):
     async with serve_pair() as (cluster, _, decode):
         decode.result = {"id": "a", "created": 1, "choices": [{"index": 0, "text": "b"}]}
