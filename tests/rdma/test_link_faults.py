@@ -89,11 +89,14 @@ async def test_faulty_link_is_detected_although_other_traffic_saturates_its_port
         await router.probe(3)
         assert router.link.state != "degraded", "a saturated port is not a faulty one"
         verdicts = []
+        loads = []
         with fleet.network.impair(Port(2), **fault):
             for _ in range(4):
                 await router.probe(1)
-                if router.link.last.cross_bytes_per_second >= router.link.expected / 2:
+                loads.append(router.link.last.cross_bytes_per_second / router.link.expected)
+                if loads[-1] >= 0.5:
                     verdicts.append(router.link.state)
+    assert verdicts, f"the other traffic filled only {loads} of the port, so soft-RoCE may lack CPU time"
     assert {"suspect", "degraded"} & set(verdicts), verdicts
 
 
