@@ -28,6 +28,7 @@ def apply():
     patch_windows()
     patch_checksums()
     patch_dp_attention()
+    shorten_idle_sleep()
 
 
 def skip_unused_models():
@@ -132,6 +133,22 @@ def patch_dp_attention():
 
     GroupCoordinator.all_to_all_single = lambda group, output, data: all_to_all_single(output, data, group=group.device_group)
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1
+
+
+def shorten_idle_sleep():
+    """With DP attention and ``--sleep-on-idle``, a request would wait twice for an idle rank's sleep of a second."""
+    from sglang.srt.managers.scheduler_components.idle_sleeper import IdleSleeper
+    from sglang.srt.runtime_context import get_parallel
+
+    sleep = IdleSleeper.maybe_sleep
+
+    def sleep_briefly(sleeper):
+        if get_parallel().attn_dp_size > 1:
+            sleeper.poller.poll(200)
+        else:
+            sleep(sleeper)
+
+    IdleSleeper.maybe_sleep = sleep_briefly
 
 
 def patch_checksums():
