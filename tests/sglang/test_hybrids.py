@@ -151,7 +151,7 @@ async def test_request_migrates_with_its_sliding_window_kv_unless_the_window_has
     eager = gemma.start_instance("eager", "decode", *flags, SGLANG_SWA_EVICTION_INTERVAL="1")
     assert await move_stream(gemma, gemma.decode, eager, caplog)
     assert not await move_stream(gemma, eager, gemma.decode, caplog, is_far_behind=True)
-    assert "moves without its KV" in caplog.text
+    assert "the KV transfer failed" in caplog.text
     eager.kill()
 
 
