@@ -111,6 +111,7 @@ def build_corpus():
         add(path, path, status=None, handoffs=0)
     for path in ("/v1/models", "/version", "/tokenizer_info", "/health_generate", "/v1/responses/resp_unknown"):
         cases[path] = Case(path, status=None, handoffs=0, method="GET")
+    cases["fingerprint"] = Case("/inference/v1/render_fingerprint", status=None, handoffs=0, method="GET")
     cases["cancel"] = Case("/v1/responses/resp_unknown/cancel", status=404, handoffs=0)
     return cases
 

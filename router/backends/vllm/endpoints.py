@@ -33,7 +33,7 @@ _TOKENIZER_PATHS = (
         for path in ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses", "/cohere/v2/chat")
     ),
 )
-_INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate")
+_INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate", "/inference/v1/render_fingerprint")
 _FORM_PATHS = ("/v1/audio/transcriptions", "/v1/audio/translations")
 # These use the prefix cache but have no cache_salt field, so they cannot isolate tenants.
 _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
