@@ -6,6 +6,7 @@ import logging
 
 import pytest
 
+from tests.fakes import https
 from tests.fakes.cluster import serving
 
 SECRET = b"s3cret-of-the-client"
@@ -25,7 +26,7 @@ REQUESTS = {
 
 
 async def exchange(url, segments):
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]), ssl=https.create_client_context())
     for segment in segments:
         writer.write(segment)
         await asyncio.sleep(0.02)  # If the segments merge nevertheless, the test only covers less.
