@@ -97,3 +97,10 @@ async def test_refused_realtime_handshake_returns_its_http_status():
             assert refusal.value.status == status
         async with session.ws_connect(url, headers=key) as socket:
             assert await socket.receive_str() == router.decode[0].url
+
+
+async def test_render_fingerprint_route_is_proxied():
+    async with vllm_cluster([{}], [{}]) as router:
+        response = await router.http.get("/inference/v1/render_fingerprint")
+    assert response.status_code == 200
+    assert response.json()["object"] == "list"  # The fake instance returns its models for any other GET.
