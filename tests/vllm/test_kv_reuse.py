@@ -7,7 +7,9 @@ tokens even if nothing is transferred.
 import asyncio
 import base64
 import io
+import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import pytest_asyncio
@@ -15,6 +17,7 @@ import torch
 from safetensors.torch import load_file
 
 import kvferry
+from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, parse_weight_status
 from kvferry.config import Placement
 from kvferry.workers.models import fingerprint
 from tests.fakes import cluster
@@ -54,6 +57,15 @@ async def fleet(shared_fleet):
 
 async def wait_until_paired(fleet):
     """Wait for the router's next health check if its last one came between the updates of the two instances."""
+
+    async def has_current_status(server):
+        requested_at = time.monotonic()
+        status = parse_weight_status((await server.http.get("/health")).headers[WEIGHTS_HEADER])
+        return status.age_seconds is not None and status.age_seconds < time.monotonic() - requested_at
+
+    # A busy engine's /health would otherwise give the router a status from between those updates, after this wait has ended.
+    for server in fleet.pair:
+        await eventually(partial(has_current_status, server), "/health has the engine's current weight version", 30)
 
     async def is_paired():
         return "incompatible" not in ((await fleet.router.http.get("/ready")).json()["why"] or "")

@@ -239,17 +239,30 @@ class Monitor(ProxyMonitor):
             model = self.instance.models[0]
             peers = [each for each in fleet if each is not self and each._weight_version and model in each.instance.models]
             if all(peer._weight_version != status.version for peer in peers):
-                statuses = await asyncio.gather(*(peer._fetch_weights() for peer in peers))
-                for peer, theirs in zip(peers, statuses, strict=True):
-                    peer._apply_weights(theirs, received_at)
+                responses = await asyncio.gather(*(peer._fetch_weights() for peer in peers))
+                for peer, (theirs, fetched_at) in zip(peers, responses, strict=True):
+                    peer._apply_weights(theirs, fetched_at)
+                    peer._expire_weight_version(received_at)
         self._apply_weights(status, received_at)
 
-    async def _fetch_weights(self) -> WeightStatus:
+    async def _fetch_weights(self) -> tuple[WeightStatus, float]:
+        """Return the instance's weight status, and the time when it arrived."""
+        status = WeightStatus(age_seconds=None)
         with contextlib.suppress(TimeoutError, KvferryError):
             async with running_timeout(DIAGNOSIS_SECONDS):
                 _, headers, _ = await self.client.fetch_with_headers("/health")
-            return parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
-        return WeightStatus(age_seconds=None)
+            status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
+        return status, self._cluster.clock.now()
+
+    def _expire_weight_version(self, update_seen_at: float) -> None:
+        """Pair with any version until the engine reports again, if its last report came before a peer's update was seen.
+
+        During a long step, ``/health`` repeats the engine's previous report, which cannot show whether it has had that update
+        too. If it has not, the connector refuses the hand-off.
+        """
+        if self._weights_read_at < update_seen_at:
+            self._weights_read_at = update_seen_at
+            self._update_setting("weight_version", "")
 
     def _apply_weights(self, status: WeightStatus, received_at: float) -> None:
         if status.age_seconds is None:

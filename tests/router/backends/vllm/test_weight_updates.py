@@ -42,6 +42,42 @@ async def test_weight_update_seen_on_one_instance_refreshes_the_weight_versions_
             assert [each.weights for each in monitors] == ["step-2", "step-2"]
 
 
+@pytest.mark.parametrize("age_seconds", [600, None])
+async def test_busy_instance_stays_paired_after_a_peers_update_until_it_reports_a_current_version_that_differs(age_seconds):
+    async with vllm_cluster([{"weights": OLD}] * 2, [{"weights": OLD}] * 2) as router:
+        monitors = router.cluster.router.backend.vllm.monitors
+        for prefill in router.prefill:
+            prefill.weights = WeightStatus("step-1", age_seconds=age_seconds).encode()
+
+        async def check_all():
+            for monitor in monitors.values():
+                await monitor.check(follows_events=False, fleet=monitors.values())
+
+        await check_all()
+        for decode in router.decode:
+            decode.weights = NEW
+        await check_all()
+        await check_all()
+        await router.ask()
+        assert sum(decode.fetched for decode in router.decode) == 1
+
+        updated, lagging = router.prefill
+        updated.weights = NEW
+        lagging.weights = OLD
+        await check_all()
+        responses = await asyncio.gather(*(router.ask() for _ in range(4)))
+        assert {each.json()["kvferry"]["prefill"] for each in responses} == {updated.url}
+
+
+async def test_lagging_instance_that_is_idle_is_unpaired_by_the_check_that_finds_its_peers_update():
+    async with vllm_cluster([{"weights": OLD}], [{"weights": OLD}]) as router:
+        monitors = router.cluster.router.backend.vllm.monitors
+        router.prefill[0].weights = NEW
+        await monitors[router.prefill[0].url].check(follows_events=False, fleet=monitors.values())
+        await router.ask()
+        assert router.decode[0].fetched == 0
+
+
 @pytest.mark.parametrize("header", ["", "{}", "[", '{"version": 1}', WeightStatus("step-1", accepts_any_version=True).encode()])
 async def test_decode_instance_that_requires_no_weight_version_gets_handoffs_from_any_version(header):
     async with vllm_cluster([{"weights": NEW}], [{"weights": header}]) as router:
