@@ -10,6 +10,7 @@ from kvferry.control import Acquire, OpenRank
 from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.proto.codec import api
+from kvferry.transfer import native
 from kvferry.types import Role
 from tests.fakes.cluster import eventually
 from tests.fakes.stores import call, compute_keys, serve, store_fleet
@@ -42,7 +43,8 @@ async def test_router_that_only_hosts_the_directory_lists_instances_and_handoffs
             ("d", "decode", "vllm", "ready", 2, ""),
         ]
         overview = await fleet.admin("GetCluster")
-        assert overview["warnings"] == []
+        fallback_warnings = [] if native.DETAIL == "native core" else [f"p → d: {native.DETAIL}"]
+        assert [each["message"] for each in overview["warnings"]] == fallback_warnings
         assert [(each["prefill"], each["decode"], each["path"], each["numFailed"]) for each in overview["links"]] == [
             ("p", "d", "shm", 0)
         ]

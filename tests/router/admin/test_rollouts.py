@@ -3,6 +3,7 @@
 from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.router.backends.vllm.monitor import Monitor
 from tests.fakes.cluster import eventually
+from tests.fakes.miss_world import needs_core
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import vllm_cluster
 from tests.router.backends.vllm.test_cache_feed import PROMPT, store
@@ -34,6 +35,7 @@ async def test_cached_prefix_is_located_on_all_instances_under_any_alias_of_the_
         await eventually(lambda: finds("m", [2]), "a restarted engine's old blocks are forgotten")
 
 
+@needs_core
 async def test_prefill_time_lost_to_cache_misses_is_reported_when_instances_list_different_model_aliases(monkeypatch):
     timing = (
         b'\nvllm:kvferry_prompt_tokens_total{source="computed"} 100'

@@ -27,6 +27,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec import rpc
 from kvferry.router.app import Router
 from kvferry.router.fleet.instances import Pair
+from tests.fakes.miss_world import needs_core
 
 NUM_INSTANCES = 4
 
@@ -134,6 +135,7 @@ async def test_health_check_of_an_idle_instance_in_a_large_fleet_fetches_neither
     assert calls.keys().isdisjoint({"v1/models", "metrics", "metrics/"})
 
 
+@needs_core
 async def test_router_memory_per_open_stream_is_little_more_than_the_request_body_size(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.transfer.prefix_hashes import hash_blocks
 from tests.fakes.cluster import eventually
+from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
 
 SIZE = 32
@@ -116,6 +117,7 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"
 
 
+@needs_core
 async def test_background_tokenization_of_a_long_turn_finishes_after_its_request_has_ended(monkeypatch, caplog):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     has_ended = asyncio.Event()
