@@ -118,6 +118,7 @@ class AdminService:
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self._health = HealthTracker(cluster, self.events)
         self.fleet.list_departed = self._health.list_gone
+        self.fleet.fetch_weight_salts = backend.vllm.fetch_weight_salts
         self._requests = RequestLog(cluster.shared)
         self._operations = OperationLog(cluster, self._apply_operation)
         self._series = TimeSeries(time.time(), cluster.shared)

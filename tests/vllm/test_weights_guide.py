@@ -10,6 +10,7 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 import kvferry
+from tests.fakes.stores import ADMIN_KEY
 from tests.support.daemons import eventually
 from tests.support.guides import read_blocks
 from tests.support.tiny_models import tiny_llama
@@ -46,11 +47,13 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     reload, load, unload, set_version = read_blocks(PAGE, "sh")
     prompts = make_prompts("weights guide", count=1)
+    key_file = tmp_path / "admin.key"
+    key_file.write_text(ADMIN_KEY)
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         pair = await deployment.start_pair(tiny_llama(tmp_path / "step-0", head_dim=32), "--enable-lora", "--enable-lora")
         prefill, decode = pair
-        router = await deployment.start_router(decode)
+        router = await deployment.start_router(decode, f"--admin-key-file={key_file}")
 
         async def is_whole():
             return (await router.http.get("/ready")).json()["why"] is None
@@ -95,7 +98,14 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
         await check_serves(reloaded)
         assert "weights identified by version: run-7/step-1" in decode.log.read_text()
 
+        async def has_stored(num_blocks):
+            query = {"prefix": {"token_ids": prompts[0]}, "instance": "prefill.store0"}
+            response = await router.post("/admin/api/LocatePrefix", {"authorization": f"Bearer {ADMIN_KEY}"}, **query)
+            return response.json()["matches"][0]["numCachedBlocks"] == num_blocks
+
+        await eventually(lambda: has_stored(len(prompts[0]) // 32), "the prompt is found under the named weights")
         await prefill.rpc("kvferry_set_weight_version", version="run-7/step-2")
+        await eventually(lambda: has_stored(0), "the previous weights' blocks are no match")
         await wait_for_reason("run-7/step-2 here, version:run-7/step-1 there")
 
         trained = tiny_llama(tmp_path / "step-300", 2, head_dim=32)

@@ -26,6 +26,13 @@ class WeightStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     accepts_any_version: bool = False
     age_seconds: float | None = 0.0
 
+    @property
+    def salt(self) -> str | None:
+        """These weights' salt in block keys, or None if ``version`` is unknown or was hashed to shorten it."""
+        if self.version == CHECKPOINT_VERSION:
+            return ""
+        return self.version if ":" in self.version else None
+
     def encode(self) -> str:
         """Return JSON in ASCII, as a header needs."""
         return json.dumps(msgspec.to_builtins(self))

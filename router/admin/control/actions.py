@@ -176,7 +176,7 @@ async def _change(
             counts = await asyncio.gather(*(call(pool, key, located) for pool, key, located in ranks if key))
             for pool, located in match.other_versions:
                 if whole and located.num_cached == len(located.keys):
-                    await call(pool, located.keys[-1].hex(), located)
+                    counts.append(await call(pool, located.keys[-1].hex(), located))
                 elif done == "unpinned" and located.num_in_memory:
                     counts.append(await call(pool, located.keys[located.num_in_memory - 1].hex(), located))
         except ConfigError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import chain, pairwise
@@ -154,6 +154,8 @@ class Fleet:
         """Returns the instances that have recently left without a drain."""
         self.list_unannounced: Callable[[], Iterable[str]] = tuple
         """Returns the engines without a known sidecar, for a command that has no ``list_caches`` to make them members."""
+        self.fetch_weight_salts: Callable[[Collection[str]], Awaitable[Mapping[str, str]]] | None = None
+        """Returns the salts of the given instances' current weights. A pool knows only the salt of its latest request."""
         self.statuses: Memo[list[Pool]] = Memo(_MAX_POOLS)
         self._reader = StatusReader(channels)
         self._list_caches = list_caches

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
@@ -14,16 +14,16 @@ from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, Unk
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names, is_derived
 from kvferry.kvstore.directory.placements import Replica, replicas
 from kvferry.kvstore.pool.block_map import merge_slots
-from kvferry.node import NodeInfo
+from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
-from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
+from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out, get_instance_name
 from kvferry.router.admin.control.sglang_pages import name_pages
 from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
-from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
+from kvferry.transfer.lookahead_keys import join_salt, shift_prompt, split_salt
 from kvferry.types import Role
 
 __all__ = ["Match", "find_prefix", "find_replicas", "locate_prefix", "parse_digits"]
@@ -37,7 +37,7 @@ class Match:
     """What one instance has of a prefix. ``ranks`` parallels its stores, and has no keys where they are unknown.
 
     ``other_versions`` has a pool's further copies of the prefix or its start, which clients stored under other weight versions,
-    or engines with another lookahead.
+    or engines with another lookahead or their previous weights.
     """
 
     member: Member
@@ -121,6 +121,9 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
     model = _select_model(query.model, members)
     tenant = Tenant.parse((), query.tenant, query.cache_salt or None)
     tokens = tuple(query.token_ids or await tokenize(fleet, members, model, query))
+    models = {each.model for each in members if model in each.model_names}
+    serving = [each for each in members if each.error or (each.model in models and (each.stores or each.cache is not None))]
+    weight_salts = await _fetch_weight_salts(fleet, serving)
 
     def get_namespace(*, as_salt: bool) -> Namespace:
         if is_derived(tenant.name) and not tenant.salt:  # It was copied from a listing.
@@ -143,19 +146,27 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
 
     other_versions: list[tuple[Pool, LocatedBlocks]] = []
 
-    async def search_rank(pool: Pool) -> LocatedBlocks:
-        if pool.status is None or (worker := pool.last_worker) is None:
-            return LocatedBlocks()
-        salts = [pool.status.key_salt, *pool.status.client_salts]
-        if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
-            salts.append(make_client_salt(worker.layout, ""))
+    async def search_salts(pool: Pool, worker: WorkerInfo, salts: Sequence[str]) -> list[LocatedBlocks]:
         found = []
         for salt, lookahead in _list_key_spaces(salts):
             namespace = get_namespace(as_salt=worker.role is Role.STORE and not is_client_salt(salt))
             keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, salt, lookahead)
             if keys or not lookahead:
                 found.append(await _locate(fleet, pool, LocateBlocks(tuple(keys))))
+        return found
+
+    async def search_rank(pool: Pool) -> LocatedBlocks:
+        if pool.status is None or (worker := pool.last_worker) is None:
+            return LocatedBlocks()
+        latest_salt = pool.status.key_salt
+        current_salt = _update_salt(latest_salt, weight_salts.get(get_instance_name(pool.node, pool.control)))
+        salts = [current_salt, *pool.status.client_salts]
+        if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
+            salts.append(make_client_salt(worker.layout, ""))
+        found = await search_salts(pool, worker, salts)
         best = max(found, key=_rank_match)
+        if current_salt != latest_salt:  # The previous weights' blocks are no match, but can still be unpinned and evicted.
+            found += await search_salts(pool, worker, [latest_salt])
         other_versions.extend((pool, each) for each in found if each is not best and _has_blocks(each))
         return best
 
@@ -167,10 +178,23 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
         num_keys = min((len(each.keys) for each in ranks if _has_blocks(each)), default=num_blocks)
         return Match(member, ranks, min(num_blocks, num_keys), slots, others)
 
-    names = {each.model for each in members if model in each.model_names}
-    serving = [each for each in members if each.error or (each.model in names and (each.stores or each.cache is not None))]
     matches, failures = await fan_out(serving, search)
     return list(matches.values()), failures
+
+
+async def _fetch_weight_salts(fleet: Fleet, members: Sequence[Member]) -> Mapping[str, str]:
+    if fleet.fetch_weight_salts is None:
+        return {}
+    stores = [each.stores[0] for each in members if each.stores]
+    return await fleet.fetch_weight_salts({get_instance_name(pool.node, pool.control) for pool in stores})
+
+
+def _update_salt(latest_salt: str, weight_salt: str | None) -> str:
+    """Return the salt of a pool's next request, given that of its latest request and that of the engine's weights, if known."""
+    if weight_salt is None or is_client_salt(latest_salt):
+        return latest_salt
+    _, lookahead = split_salt(latest_salt)
+    return join_salt(weight_salt, lookahead)
 
 
 def _has_blocks(located: LocatedBlocks) -> bool:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.formats import strip_placement
 from kvferry.common.protocol.trails import Feature
 from kvferry.config import Placement, RouterConfig, SharePrompts
@@ -94,6 +95,12 @@ class VllmBackend(ProxyBackend[Monitor]):
                     self.cluster.report_failure(failing, recast(error, RolloutError), adapter)
                 continue
             self.suspend(failing, error, _SUSPENSION_SECONDS[:num_suspensions][-1])
+
+    async def fetch_weight_salts(self, labels: Collection[str]) -> dict[str, str]:
+        """Return the salt of each instance's current weights in block keys, by label. It omits those that cannot report one."""
+        monitors = [each for each in self.monitors.values() if each.instance.label in labels]
+        salts = await gather_paced(Monitor.fetch_weight_salt, monitors)
+        return {each.instance.label: salt for each, salt in zip(monitors, salts, strict=True) if salt is not None}
 
     def find_response_owner(self, response_id: object) -> str | None:
         """Return the name of the instance that stores a response, or None if the ID names no known instance."""

@@ -98,6 +98,7 @@ class Monitor(ProxyMonitor):
         self._progress: list[bytes] = []
         self._update_failure = ""  # How a weight update has left the engine unusable. Even a canary could crash it then.
         self._weights_read_at = -math.inf
+        self._version_expired_at = -math.inf  # A weight version reported before this time is not used for pairing.
 
     def close(self) -> None:
         if self._adopted is not None:
@@ -234,16 +235,24 @@ class Monitor(ProxyMonitor):
         """
         status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
         received_at = self._cluster.clock.now()
-        has_changed = self._weights_read_at > -math.inf and status.version not in ("", self._weight_version)
-        if has_changed and not status.failure:
+        previous_version = self._weight_version
+        has_changed = self._weights_read_at > -math.inf and status.version not in ("", previous_version)
+        if has_changed and not status.failure and self._is_newest(status, received_at):
             model = self.instance.models[0]
             peers = [each for each in fleet if each is not self and each._weight_version and model in each.instance.models]
             if all(peer._weight_version != status.version for peer in peers):
                 responses = await asyncio.gather(*(peer._fetch_weights() for peer in peers))
                 for peer, (theirs, fetched_at) in zip(peers, responses, strict=True):
                     peer._apply_weights(theirs, fetched_at)
-                    peer._expire_weight_version(received_at)
+                    if peer._weight_version == previous_version:  # A peer that already lagged stays unpaired.
+                        peer._expire_weight_version(received_at)
         self._apply_weights(status, received_at)
+
+    async def fetch_weight_salt(self) -> str | None:
+        """Return the salt of the engine's current weights in block keys, or None if it is unknown or the engine is in a step."""
+        requested_at = self._cluster.clock.now()
+        status, received_at = await self._fetch_weights()
+        return status.salt if _compute_read_time(status, received_at) >= requested_at else None
 
     async def _fetch_weights(self) -> tuple[WeightStatus, float]:
         """Return the instance's weight status, and the time when it arrived."""
@@ -261,19 +270,21 @@ class Monitor(ProxyMonitor):
         too. If it has not, the connector refuses the hand-off.
         """
         if self._weights_read_at < update_seen_at:
-            self._weights_read_at = update_seen_at
+            self._version_expired_at = update_seen_at
             self._update_setting("weight_version", "")
 
+    def _is_newest(self, status: WeightStatus, received_at: float) -> bool:
+        """Return whether the engine has reported, and none of its other API servers has given a newer status."""
+        return status.age_seconds is not None and _compute_read_time(status, received_at) >= self._weights_read_at
+
     def _apply_weights(self, status: WeightStatus, received_at: float) -> None:
-        if status.age_seconds is None:
+        if not self._is_newest(status, received_at):
             return
-        read_at = received_at - max(status.age_seconds, 0)
-        if read_at < self._weights_read_at:  # Another of the instance's API servers has given a newer status.
-            return
-        self._weights_read_at = read_at
+        self._weights_read_at = _compute_read_time(status, received_at)
         self._update_failure = status.failure
         self._weight_version = status.version
-        self._update_setting("weight_version", "" if status.accepts_any_version else status.version)
+        pairs_with_any = status.accepts_any_version or self._weights_read_at < self._version_expired_at
+        self._update_setting("weight_version", "" if pairs_with_any else status.version)
 
     def _check_weights(self) -> None:
         """Raise PeerUnavailableError if a weight update has failed, and let the requests that wait for the engine move."""
@@ -450,3 +461,8 @@ class Monitor(ProxyMonitor):
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
         status, answer = await self.client.fetch("/v1/completions", {"content-type": "application/json", **key}, body)
         return status == 200 and find_abort("/v1/completions", answer, is_stream=False) is None
+
+
+def _compute_read_time(status: WeightStatus, received_at: float) -> float:
+    """Return when the engine reported ``status``, by the router's clock."""
+    return received_at - max(status.age_seconds or 0, 0)

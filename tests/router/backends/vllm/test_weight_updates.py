@@ -19,6 +19,12 @@ def _frequent_checks(monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.05)
 
 
+async def check_all(router):
+    monitors = router.cluster.router.backend.vllm.monitors.values()
+    for monitor in monitors:
+        await monitor.check(follows_events=False, fleet=monitors)
+
+
 async def test_lagging_instance_is_reported_and_gets_no_handoffs_until_it_is_updated():
     async with vllm_cluster([{"weights": OLD}], [{"weights": OLD}]) as router:
         [decode] = router.decode
@@ -45,26 +51,20 @@ async def test_weight_update_seen_on_one_instance_refreshes_the_weight_versions_
 @pytest.mark.parametrize("age_seconds", [600, None])
 async def test_busy_instance_stays_paired_after_a_peers_update_until_it_reports_a_current_version_that_differs(age_seconds):
     async with vllm_cluster([{"weights": OLD}] * 2, [{"weights": OLD}] * 2) as router:
-        monitors = router.cluster.router.backend.vllm.monitors
         for prefill in router.prefill:
             prefill.weights = WeightStatus("step-1", age_seconds=age_seconds).encode()
-
-        async def check_all():
-            for monitor in monitors.values():
-                await monitor.check(follows_events=False, fleet=monitors.values())
-
-        await check_all()
+        await check_all(router)
         for decode in router.decode:
             decode.weights = NEW
-        await check_all()
-        await check_all()
+        await check_all(router)
+        await check_all(router)
         await router.ask()
         assert sum(decode.fetched for decode in router.decode) == 1
 
         updated, lagging = router.prefill
         updated.weights = NEW
         lagging.weights = OLD
-        await check_all()
+        await check_all(router)
         responses = await asyncio.gather(*(router.ask() for _ in range(4)))
         assert {each.json()["kvferry"]["prefill"] for each in responses} == {updated.url}
 
@@ -76,6 +76,30 @@ async def test_lagging_instance_that_is_idle_is_unpaired_by_the_check_that_finds
         await monitors[router.prefill[0].url].check(follows_events=False, fleet=monitors.values())
         await router.ask()
         assert router.decode[0].fetched == 0
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+async def test_busy_instance_that_already_lags_stays_unpaired_through_later_updates(side):
+    async with vllm_cluster([{"weights": OLD}] * 2, [{"weights": OLD}] * 2) as router:
+        lagging, updated = getattr(router, side)
+        for step in (2, 3, 4):
+            for instance in router.prefill + router.decode:
+                if instance is not lagging:
+                    instance.weights = WeightStatus(f"step-{step}").encode()
+            await check_all(router)
+            responses = await asyncio.gather(*(router.ask() for _ in range(4)))
+            assert {each.json()["kvferry"][side] for each in responses} == {updated.url}
+            lagging.weights = WeightStatus("step-1", age_seconds=600).encode()
+            await check_all(router)
+
+
+async def test_outdated_status_from_a_second_api_server_is_not_taken_for_a_weight_update():
+    async with vllm_cluster([{"weights": NEW}], [{"weights": NEW}]) as router:
+        for instance in router.prefill + router.decode:
+            instance.weights = WeightStatus("step-1", age_seconds=600).encode()
+        await check_all(router)
+        for monitor in router.cluster.router.backend.vllm.monitors.values():
+            assert ("weight_version", "step-2") in monitor.instance.kv_format.settings
 
 
 @pytest.mark.parametrize("header", ["", "{}", "[", '{"version": 1}', WeightStatus("step-1", accepts_any_version=True).encode()])
