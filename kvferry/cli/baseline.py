@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from kvferry.common.children import kill_child
 from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import InternalError
 
@@ -36,9 +37,7 @@ async def generate(model_dir: Path, dtype: str, prompts: Sequence[Prompt]) -> li
     try:
         output, errors = await process.communicate(json.dumps([asdict(prompt) for prompt in prompts]).encode())
     finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+        await kill_child(process)
     if process.returncode:
         why = errors.decode(errors="replace").strip().rpartition("\n")[2]
         raise InternalError("the baseline run with transformers failed", why=why)

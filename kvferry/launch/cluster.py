@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvferry.common.children import signal_child
 from kvferry.common.options import environment_of_children, to_arguments
 from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
@@ -260,14 +261,14 @@ class Cluster:
         await asyncio.gather(*self._supervisors, return_exceptions=True)
         alive = [process for process in self._running.values() if process.returncode is None]
         for process in alive:
-            _signal(process, signal.SIGTERM)
+            signal_child(process, signal.SIGTERM)
         ended = asyncio.create_task(_wait_for_all(alive))
         forced = asyncio.create_task(impatient.wait())
         await asyncio.wait({ended, forced}, timeout=_GRACE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         forced.cancel()
         for process in alive:
             if process.returncode is None:
-                _signal(process, signal.SIGKILL)
+                signal_child(process, signal.SIGKILL)
         await ended
         await asyncio.gather(*map(self._clean_up, list(self._temp_dirs)))
         for path in self._list_sockets():
@@ -323,11 +324,6 @@ class Cluster:
 async def _wait_for_all(alive: Sequence[asyncio.subprocess.Process]) -> None:
     for process in alive:
         await process.wait()
-
-
-def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        process.send_signal(number)
 
 
 def _describe_exit(status: int) -> str:

@@ -16,6 +16,7 @@ from typing import Any, cast
 from kvferry.bench.fleet.engines import MockEngines
 from kvferry.bench.fleet.sidecars import MockSidecar
 from kvferry.bench.router.engine import HOST, listen
+from kvferry.common.children import kill_child
 from kvferry.common.options import environment_of_children
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
@@ -90,7 +91,7 @@ class Deployment:
 
     async def _spawn(self, *command: str, **options: Any) -> Process:
         process = await asyncio.create_subprocess_exec(*command, **options)
-        self._stack.push_async_callback(_kill, process)
+        self._stack.push_async_callback(kill_child, process)
         return process
 
 
@@ -101,9 +102,3 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], failure: str) -> 
                 await asyncio.sleep(0.1)
     except TimeoutError:
         raise PeerUnavailableError(f"{failure} within {_START_SECONDS:g} s") from None
-
-
-async def _kill(process: Process) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        process.kill()
-    await process.wait()

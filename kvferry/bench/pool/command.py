@@ -8,7 +8,7 @@ import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ from kvferry.bench.interrupts import run_interruptibly
 from kvferry.bench.pool.config import BenchPoolConfig
 from kvferry.bench.pool.traffic import LAYOUT, MAX_PROMPT_BLOCKS, CountingDirectory, Engine, draw_requests
 from kvferry.clock import SystemClock
+from kvferry.common.children import kill_child
 from kvferry.common.options import to_arguments
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
@@ -89,9 +90,7 @@ class _Sidecar:
         return time.clock_gettime(~self._process.pid << 3 | 2)  # What clock_getcpuclockid(3) returns on Linux.
 
     async def stop(self) -> None:
-        with suppress(ProcessLookupError):
-            self._process.kill()
-        await self._process.wait()
+        await kill_child(self._process)
 
 
 async def _measure(config: BenchPoolConfig, run_dir: Path) -> Result:

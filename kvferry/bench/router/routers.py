@@ -19,6 +19,7 @@ import aiohttp
 from kvferry.bench.load import send_request
 from kvferry.bench.router.engine import HOST, TOKEN
 from kvferry.bench.router.workload import Turn
+from kvferry.common.children import kill_child
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.options import environment_of_children
 from kvferry.errors import ConfigError, PeerUnavailableError
@@ -120,9 +121,7 @@ async def spawn(command: Sequence[str], log: Path) -> AsyncIterator[asyncio.subp
     try:
         yield process
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        await kill_child(process)
 
 
 @contextlib.asynccontextmanager

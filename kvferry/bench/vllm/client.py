@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kvferry.bench.vllm.config import BenchVllmConfig
 from kvferry.bench.vllm.results import Round
+from kvferry.common.children import kill_child
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.hub import name_of
 
@@ -68,9 +69,7 @@ async def run_load(
         hint = "Lower --prompts or --input-tokens."
         raise PeerUnavailableError(f"the benchmark round timed out after {_LOAD_SECONDS:g} s", hint=hint) from None
     finally:
-        if client.returncode is None:
-            client.kill()
-            await client.wait()
+        await kill_child(client)
     saved = json.loads(result.read_text()) if client.returncode == 0 else {"failed": "all"}
     if saved["failed"]:
         raise PeerUnavailableError(f"{saved['failed']} requests failed", why=f"see {log}", hint="Keep the logs with --run-dir.")
