@@ -198,5 +198,5 @@ async def test_a_sidecar_without_descriptors_does_not_blame_its_peer(tmp_path):
         with exhausted(pair.source.process.pid), pytest.raises(OverloadedError, match="the sender has no room"):
             await hand_off("first")
         report = await hand_off("second")
-        detail = "" if native.DETAIL == "native core" else native.DETAIL
+        detail = "" if native.DETAIL == "native core" else native.describe_implementation()
         assert (report.path.value, report.detail) == ("shm", detail)

@@ -43,7 +43,7 @@ async def test_router_that_only_hosts_the_directory_lists_instances_and_handoffs
             ("d", "decode", "vllm", "ready", 2, ""),
         ]
         overview = await fleet.admin("GetCluster")
-        fallback_warnings = [] if native.DETAIL == "native core" else [f"p → d: {native.DETAIL}"]
+        fallback_warnings = [] if native.DETAIL == "native core" else [f"p → d: {native.describe_implementation()}"]
         assert [each["message"] for each in overview["warnings"]] == fallback_warnings
         assert [(each["prefill"], each["decode"], each["path"], each["numFailed"]) for each in overview["links"]] == [
             ("p", "d", "shm", 0)
