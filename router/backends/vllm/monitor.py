@@ -29,6 +29,7 @@ from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonito
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.scraping import Scraper
+from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
@@ -96,9 +97,12 @@ class Monitor(ProxyMonitor):
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
         self._progress: list[bytes] = []
-        self._update_failure = ""  # How a weight update has left the engine unusable. Even a canary could crash it then.
-        self._weights_read_at = -math.inf
-        self._version_expired_at = -math.inf  # A weight version reported before this time is not used for pairing.
+        self._weight_reports = WeightReports()
+
+    @property
+    def _update_failure(self) -> str:
+        """How a weight update has left the engine unusable, if one has. Even a canary could crash it then."""
+        return self._weight_reports.latest.failure
 
     def close(self) -> None:
         if self._adopted is not None:
@@ -236,23 +240,23 @@ class Monitor(ProxyMonitor):
         status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
         received_at = self._cluster.clock.now()
         previous_version = self._weight_version
-        has_changed = self._weights_read_at > -math.inf and status.version not in ("", previous_version)
-        if has_changed and not status.failure and self._is_newest(status, received_at):
+        if self._weight_reports.is_update(status, received_at):
             model = self.instance.models[0]
             peers = [each for each in fleet if each is not self and each._weight_version and model in each.instance.models]
             if all(peer._weight_version != status.version for peer in peers):
                 responses = await asyncio.gather(*(peer._fetch_weights() for peer in peers))
                 for peer, (theirs, fetched_at) in zip(peers, responses, strict=True):
-                    peer._apply_weights(theirs, fetched_at)
-                    if peer._weight_version == previous_version:  # A peer that already lagged stays unpaired.
-                        peer._expire_weight_version(received_at)
-        self._apply_weights(status, received_at)
+                    peer._weight_reports.add(theirs, fetched_at)
+                    peer._weight_reports.note_peer_update(previous_version, received_at)
+                    peer._publish_weights()
+        self._weight_reports.add(status, received_at)
+        self._publish_weights()
 
     async def fetch_weight_salt(self) -> str | None:
         """Return the salt of the engine's current weights in block keys, or None if it is unknown or the engine is in a step."""
         requested_at = self._cluster.clock.now()
         status, received_at = await self._fetch_weights()
-        return status.salt if _compute_read_time(status, received_at) >= requested_at else None
+        return status.salt if compute_report_time(status, received_at) >= requested_at else None
 
     async def _fetch_weights(self) -> tuple[WeightStatus, float]:
         """Return the instance's weight status, and the time when it arrived."""
@@ -263,28 +267,9 @@ class Monitor(ProxyMonitor):
             status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
         return status, self._cluster.clock.now()
 
-    def _expire_weight_version(self, update_seen_at: float) -> None:
-        """Pair with any version until the engine reports again, if its last report came before a peer's update was seen.
-
-        During a long step, ``/health`` repeats the engine's previous report, which cannot show whether it has had that update
-        too. If it has not, the connector refuses the hand-off.
-        """
-        if self._weights_read_at < update_seen_at:
-            self._version_expired_at = update_seen_at
-            self._update_setting("weight_version", "")
-
-    def _is_newest(self, status: WeightStatus, received_at: float) -> bool:
-        """Return whether the engine has reported, and none of its other API servers has given a newer status."""
-        return status.age_seconds is not None and _compute_read_time(status, received_at) >= self._weights_read_at
-
-    def _apply_weights(self, status: WeightStatus, received_at: float) -> None:
-        if not self._is_newest(status, received_at):
-            return
-        self._weights_read_at = _compute_read_time(status, received_at)
-        self._update_failure = status.failure
-        self._weight_version = status.version
-        pairs_with_any = status.accepts_any_version or self._weights_read_at < self._version_expired_at
-        self._update_setting("weight_version", "" if pairs_with_any else status.version)
+    def _publish_weights(self) -> None:
+        self._weight_version = self._weight_reports.latest.version
+        self._update_setting("weight_version", self._weight_reports.pairing_version)
 
     def _check_weights(self) -> None:
         """Raise PeerUnavailableError if a weight update has failed, and let the requests that wait for the engine move."""
@@ -461,8 +446,3 @@ class Monitor(ProxyMonitor):
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
         status, answer = await self.client.fetch("/v1/completions", {"content-type": "application/json", **key}, body)
         return status == 200 and find_abort("/v1/completions", answer, is_stream=False) is None
-
-
-def _compute_read_time(status: WeightStatus, received_at: float) -> float:
-    """Return when the engine reported ``status``, by the router's clock."""
-    return received_at - max(status.age_seconds or 0, 0)
