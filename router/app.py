@@ -87,6 +87,8 @@ class Router:
         for path in dict.fromkeys([resource.canonical for resource in self.application.router.resources()]):
             if not path.startswith("/v1/models"):
                 self.application.router.add_route("*", f"{path}/", _redirect_without_slash)
+        for path in self.backend.list_refused_paths():
+            self.application.router.add_route("*", path, partial(self._refuse, path))
 
     async def watch_cluster(self) -> None:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
@@ -143,6 +145,9 @@ class Router:
             return json_response(card)
         self.cluster.require_listing(name)
         raise UnknownModelError(f"model: {name!r} does not exist", hint="See /v1/models.", field="model")
+
+    async def _refuse(self, path: str, _: web.Request) -> web.Response:
+        raise self.backend.explain_refusal(path)
 
     async def _get_health(self, _: web.Request) -> web.Response:
         return json_response({"status": "ok"})

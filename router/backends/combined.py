@@ -11,21 +11,24 @@ from typing import Any
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
-from kvferry.errors import KvferryError, NoWorkersError, Stage, Where
+from kvferry.errors import KvferryError, NoWorkersError, NotFoundError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
-from kvferry.router.api.errors import plain_error_response
+from kvferry.router.api.errors import error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.refused_routes import index_by_path
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.backends.sglang import endpoints as sglang_endpoints
+from kvferry.router.backends.sglang import refused_routes as sglang_routes
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
+from kvferry.router.backends.vllm import refused_routes as vllm_routes
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
@@ -33,6 +36,8 @@ from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pa
 from kvferry.router.fleet.refusals import explain_with_refusal
 
 __all__ = ["CombinedBackend"]
+
+_REFUSALS = {VLLM: index_by_path(vllm_routes.REFUSALS), SGLANG: index_by_path(sglang_routes.REFUSALS)}
 
 
 class CombinedBackend:
@@ -88,12 +93,29 @@ class CombinedBackend:
         monitors = (each for proxy in self._proxies.values() for each in proxy.monitors.values())
         return {each.instance.label: each.cache for each in monitors if each.client.name in self._registry.records}
 
+    def list_refused_paths(self) -> list[str]:
+        """Return the engines' paths that no backend serves."""
+        served = {endpoint.path for endpoint in self.endpoints}
+        return sorted((_REFUSALS[VLLM].keys() | _REFUSALS[SGLANG].keys()) - served)
+
+    def explain_refusal(self, path: str) -> NotFoundError:
+        """Return why a path is not served for the fleet's engines."""
+        engines = self._list_engines() or list(_REFUSALS)
+        for engine in engines:
+            if refusal := _REFUSALS.get(engine, {}).get(path):
+                return refusal.build_error(path)
+        return NotFoundError(f"the {engines[0]} engine does not implement {path}")
+
     async def close(self) -> None:
         for proxy in self._proxies.values():
             await proxy.close()
 
     def _list_active(self) -> list[ProxyBackend[Any]]:
         return [proxy for proxy in self._proxies.values() if proxy.monitors]
+
+    def _list_engines(self) -> list[str]:
+        engines = [proxy.engine for proxy in self._list_active()]
+        return [*engines, REFERENCE] if self.reference.list_workers() else engines
 
     def _find_proxy(self, model: str) -> ProxyBackend[Any] | None:
         """Return the backend for a model, or None if that is the reference backend."""
@@ -116,8 +138,7 @@ class CombinedBackend:
 
     async def _choose_engine(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
         """Pass a request to one of the engines that implement its route. The body is parsed only if there is a choice."""
-        active = [engine for engine, proxy in self._proxies.items() if proxy.monitors]
-        active += [REFERENCE] * bool(self.reference.list_workers())
+        active = self._list_engines()
         engines = [engine for engine in active if engine in endpoints]
         fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
         if len(engines) > 1:
@@ -134,5 +155,4 @@ class CombinedBackend:
         elif engines or not active:
             await (endpoints[engines[0]] if engines else fallback).handle(exchange, raw)
         else:
-            message = f"the {active[0]} engine does not implement {fallback.path}"
-            exchange.respond(plain_error_response(404, message, "not_found"), "refused")
+            exchange.respond(error_response(self.explain_refusal(fallback.path)), "refused")
