@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
-from kvferry.errors import KvferryError, NoWorkersError, NotFoundError, Stage, Where
+from kvferry.errors import KvferryError, NotFoundError, NoWorkersError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
