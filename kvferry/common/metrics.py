@@ -36,6 +36,8 @@ class Metric:
 
 
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
+_TTFT_SECONDS = (0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600)
+_TPOT_SECONDS = (0.005, 0.01, 0.015, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 1, 2.5)
 _LIFETIME = Metric("certificate_lifetime_seconds", Kind.GAUGE, (), "Validity period of the mTLS certificate. 0 without mTLS.")
 _EXPIRY = Metric("certificate_expiry_timestamp_seconds", Kind.GAUGE, (), "Expiry of the mTLS certificate. +Inf without mTLS.")
 _RELOAD_FAILED = Metric(
@@ -114,6 +116,17 @@ TABLE: tuple[Metric, ...] = (
     ),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
     Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),
+    Metric(
+        "model_requests",
+        Kind.COUNTER,
+        ("model", "tenant", "outcome", "status"),
+        "Finished requests. A stream that ends with an error has that error's HTTP status, and 499 means that the client left.",
+    ),
+    Metric("model_ttft_seconds", Kind.HISTOGRAM, ("model", "tenant"), "TTFT by model and tenant.", _TTFT_SECONDS),
+    Metric("model_tpot_seconds", Kind.HISTOGRAM, ("model", "tenant"), "TPOT by model and tenant.", _TPOT_SECONDS),
+    Metric("model_tokens", Kind.COUNTER, ("model", "tenant", "kind"), "Prompt and completion tokens by model and tenant."),
+    Metric("model_instances", Kind.GAUGE, ("model", "role"), "Ready instances that can prefill or decode for a model."),
+    Metric("queue_wait_seconds", Kind.GAUGE, ("model",), "How long the oldest request in the router's queue has waited."),
     Metric("missed_tokens", Kind.COUNTER, ("model", "cause"), "Prompt tokens that no cache had, by the cause of the miss."),
     Metric(
         "fleet_prompt_tokens", Kind.COUNTER, ("model",), "Prompt tokens that the instances report, whichever router sent them."

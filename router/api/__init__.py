@@ -6,5 +6,6 @@ namespace in which a request runs. To *fold* a large response is to replace its 
 - Connections: ``connections``, ``tls`` and ``delivery``.
 - Access: ``auth``, ``keys``, ``tenants`` and ``cors``.
 - Formats: ``errors``, ``headers`` and ``sse``.
+- Metrics and the access log: ``accounting``, ``labels`` and ``failures``.
 - Large bodies: ``bulk``, ``folds`` and ``spliced``.
 """

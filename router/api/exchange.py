@@ -1,4 +1,4 @@
-"""The HTTP side of an inference request: admission, body limits, streaming, disconnects, metrics and the access log."""
+"""The HTTP side of an inference request: admission, body limits, streaming and disconnects."""
 
 from __future__ import annotations
 
@@ -26,25 +26,28 @@ from kvferry.errors import (
     KvferryError,
     NoWorkersError,
     OverloadedError,
+    PermissionDeniedError,
     Reason,
     Stage,
     Where,
 )
+from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
 from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
 from kvferry.router.api.delivery import Delivery
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
+from kvferry.router.api.failures import Failure, skim_model
 from kvferry.router.api.folds import Folds
+from kvferry.router.api.labels import Account
 from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import Countdowns
 from kvferry.router.request.dispatch import Run
-from kvferry.router.request.ttft import TtftStage, split_ttft
+from kvferry.router.request.ttft import TtftStage
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 
-access = logging.getLogger("kvferry.router.access")
 log = logging.getLogger(__name__)
 
 _DEFAULT_IDLE_SECONDS = 120.0
@@ -54,7 +57,7 @@ _ERROR_WRITE_SECONDS = 0.5
 _PING_SECONDS = 30.0
 # A body up to this size is exempt from the limit on bytes in flight, so that large bodies cannot lock out small ones.
 _SMALL_BODY_BYTES = 64 << 10
-_SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8", "cache-control": "no-cache", "x-accel-buffering": "no"}
+_SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8"}
 _ADMISSION = Where(stage=Stage.ADMISSION)
 
 
@@ -91,30 +94,21 @@ class Admission:
         self.idle_seconds = get_idle_seconds(config)
         self.idle_countdowns = Countdowns(self.idle_seconds)  # They time requests out until a ``Run`` takes that over.
         self.keep_alive_seconds = config.sse_keep_alive
-        self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
+        self.accounting = Accounting(config, cluster)
         cluster.gate.configure(config)
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
         cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
-    @cached_property
+    @property
     def token_counters(self) -> tuple[Counter, Counter]:
-        tokens = self.cluster.metrics.counter("tokens")
-        return tokens.labels("prompt"), tokens.labels("completion")
+        return self.accounting.token_counters
 
-    @cached_property
+    @property
     def stage_counters(self) -> dict[TtftStage, Counter]:
-        return {stage: self.cluster.metrics.counter("ttft_stage_seconds").labels(stage.value) for stage in TtftStage}
+        return self.accounting.stage_counters
 
     def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
-        """Return the request counter and duration histogram for these labels.
-
-        They are cached, because resolving labels is slow.
-        """
-        if (found := self._request_metrics.get(labels := (endpoint, outcome))) is None:
-            metrics = self.cluster.metrics
-            found = metrics.counter("requests").labels(*labels), metrics.histogram("request_seconds").labels(*labels)
-            self._request_metrics[labels] = found
-        return found
+        return self.accounting.get_request_metrics(endpoint, outcome)
 
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         if not tracing.is_enabled():
@@ -131,6 +125,7 @@ class Admission:
             else:
                 self.running.add(exchange)
                 await exchange.serve()
+            await exchange.identify_model()
         finally:
             self.running.discard(exchange)
             self.num_inflight_bytes -= exchange.num_body_bytes
@@ -156,6 +151,9 @@ class Exchange:
         folds: The parts that were cut from a large response, which :meth:`respond` and :meth:`send` put back.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
+        error: The error that ended the request, unless the response describes it.
+        account: The model and tenant labels after :meth:`record`.
+        failure: What went wrong, after :meth:`record`.
         ttft_stages: The seconds of each stage of the TTFT after :meth:`record`, if the router has seen a first token.
     """
 
@@ -178,6 +176,11 @@ class Exchange:
         self._endpoint = endpoint
         self.request = request
         self.tenant = ""
+        self.parsed_tenant: Tenant | None = None
+        self.error: KvferryError | None = None
+        self.account = Account()
+        self.failure: Failure | None = None
+        self._unparsed: bytes | bytearray = b""  # The body, until a run has it.
         self.run: Run[Any] | None = None
         self.ttft_stages: Mapping[TtftStage, float] = {}
         self._timeout = asyncio.timeout(admission.total_seconds if admission.total_seconds < math.inf else None)
@@ -190,11 +193,15 @@ class Exchange:
         names = self.request.headers.getall(NAMESPACE_HEADER, ())
         tenant = self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
         self.tenant = (tenant.name or tenant.salt).encode(errors="replace").decode()
+        self.parsed_tenant = tenant
         return tenant
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
         self.run = run
+        self._unparsed = b""
+        if self.tenant:  # The dashboard shows a tenant's queue before any of its requests has finished.
+            self.account = self._admission.accounting.find_account(self)
         run.client_read_at = self.delivery.get_read_at
         # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
         run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
@@ -229,7 +236,8 @@ class Exchange:
             message = f"the request body exceeds the limit of {self._admission.max_body_bytes} bytes (--max-body-bytes)"
             self.respond(plain_error_response(413, message, "request_too_large"), "too_large")
             self.response.force_close()
-        except AccessError:  # The middleware counts it and responds.
+        except AccessError as error:  # The middleware counts it and responds.
+            self.error = PermissionDeniedError(str(error))
             self.outcome = Reason.PERMISSION_DENIED.value
             raise
         except web.RequestPayloadError:
@@ -255,6 +263,8 @@ class Exchange:
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
         self.response.headers.extend(headers)
+        self.response.headers.setdefault("cache-control", "no-cache")
+        self.response.headers["x-accel-buffering"] = "no"  # Otherwise nginx holds events back until its buffer is full.
         self.response.headers["x-request-id"] = self.id
         if self.request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
             self.response.force_close()
@@ -293,6 +303,7 @@ class Exchange:
         """Respond with an error, or end the stream with an error event if it has started."""
         self._is_serving = False
         self.outcome = error.reason.value
+        self.error = error
         if not self.response.prepared:
             self.respond(error_response(error, retry_after), self.outcome)
         elif isinstance(self.response, web.WebSocketResponse):
@@ -318,50 +329,24 @@ class Exchange:
         if self.request.transport is not None:  # The client has stopped reading.
             self.request.transport.abort()
 
+    async def identify_model(self) -> None:
+        """Find the model of a request that was refused before its body was parsed."""
+        self._is_serving = False
+        is_unparsed = self.run is None and self.response.status >= 400 and "model" not in self.log_fields
+        if is_unparsed and (model := await skim_model(self._unparsed, self.request.content)):
+            self.log_fields["model"] = model
+
     def record(self) -> None:
         """Update the metrics and write the access log line."""
-        metrics = self._admission.cluster.metrics
-        name = self._endpoint.name
-        seconds = self._admission.cluster.clock.now() - self.arrived
-        count, duration = self._admission.get_request_metrics(name, self.outcome)
-        count.inc()
-        duration.observe(seconds)
-        if run := self.run:
-            if run.prompt_tokens:
-                prompt, completion = self._admission.token_counters
-                prompt.inc(run.prompt_tokens)
-                completion.inc(run.completion_tokens)
-            if run.first_token_at is not None and run.pair:
-                metrics.histogram("ttft_seconds").observe(run.first_token_at - self.arrived)
-                self.ttft_stages = split_ttft(run.timeline, self.arrived, run.first_token_at, run.pair, run.report)
-                for stage, counter in self._admission.stage_counters.items():
-                    counter.inc(self.ttft_stages[stage])
-                if run.completion_tokens > 1:
-                    metrics.histogram("tpot_seconds").observe(
-                        (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
-                    )
-        if tracing.is_enabled() or access.isEnabledFor(logging.INFO):
-            self._log(name, seconds)
-
-    def _log(self, name: str, seconds: float) -> None:
-        fields = self.log_fields
-        if run := self.run:
-            if run.prompt_tokens:
-                fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
-            fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
-            if run.first_token_at is not None:
-                fields["ttft"] = f"{run.ttft_seconds:.4f}"
-        tracing.annotate(request=self.id, **fields, outcome=self.outcome)
-        if self.outcome not in ("ok", Reason.CANCELLED.value) and not 400 <= self.response.status < 500:
-            tracing.mark_failed(self.outcome)
-        if access.isEnabledFor(logging.INFO):
-            access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
+        self._admission.accounting.record(self, self._endpoint.name)
+        self._unparsed = b""
+        self.error = None  # Its traceback refers to this exchange and to the body.
 
     async def _read_body(self) -> bytes:
         """Read the body into a bytearray, which the backends may keep and rewrite in place of a copy."""
         admission = self._admission
         limit = self._admission.max_body_bytes
-        body = bytearray()
+        body = self._unparsed = bytearray()
         while (size := max(len(body), self.request.content_length or 0)) <= limit:
             self._check_room(size)
             if not (part := await self.request.content.readany()):
