@@ -92,9 +92,28 @@ class _DefaultSize(int):
     pass
 
 
-def is_unset(value: str | int) -> bool:
-    """Return whether ``--dtype`` or ``--pool-bytes`` was left out. A value that equals the default counts as set."""
-    return isinstance(value, _DefaultText | _DefaultSize)
+class DefaultNumber(float):
+    """The default of an option whose value is derived if it is left out."""
+
+
+class _AutoSize(int):
+    def __str__(self) -> str:
+        return "auto"
+
+
+AUTO_SIZE = _AutoSize(-1)
+"""The value of a size that the sidecar chooses when it creates the pool."""
+
+UNSET_LISTEN = _DefaultText("127.0.0.1:0")
+
+
+def is_unset(value: str | float) -> bool:
+    """Return whether an option with a derived default was left out. A value that equals the default counts as set."""
+    return isinstance(value, _DefaultText | _DefaultSize | DefaultNumber)
+
+
+def parse_size_or_auto(text: str) -> int:
+    return AUTO_SIZE if text.strip().lower() == "auto" else parse_size(text)
 
 
 dtype_option = partial(
@@ -129,7 +148,12 @@ arena_dir_option = partial(
     metavar="DIR",
 )
 disk_bytes_option = partial(
-    storage_option, 16 << 30, "Size of the disk tier for each rank. The space is reserved on first use.", parse_size
+    storage_option,
+    _DefaultSize(16 << 30),
+    "Size of the disk tier for each rank. The space is reserved on first use. auto, the default with --store-bytes auto, divides "
+    "half of the drive among the host's GPUs.",
+    parse_size_or_auto,
+    metavar="SIZE",
 )
 disk_write_option = partial(
     storage_option,
