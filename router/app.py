@@ -22,7 +22,7 @@ from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
-from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, has_role
+from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, get_principal, has_role
 from kvferry.router.api.connections import ClientSite, announce_close
 from kvferry.router.api.cors import Cors
 from kvferry.router.api.errors import handle_errors, json_response
@@ -55,6 +55,7 @@ class Router:
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
+        self.cluster.catalog.expect(config.expected_models, config.engine.value)
         self.backend = CombinedBackend(self.cluster, config)
         self._prompts = PromptExchange(self.cluster)
         self.backend.vllm.misses.history = self._prompts.history
@@ -76,6 +77,7 @@ class Router:
             [
                 web.get("/v1/models", self._get_models),
                 web.get("/v1/models/{name:.*}", self._get_models),
+                web.delete("/v1/models/{name:.*}", self._delete_model),
                 web.get("/health", self._get_health),
                 web.get("/ready", self._get_ready),
                 web.get("/metrics", self._get_metrics),
@@ -148,6 +150,14 @@ class Router:
 
     async def _refuse(self, path: str, _: web.Request) -> web.Response:
         raise self.backend.explain_refusal(path)
+
+    async def _delete_model(self, request: web.Request) -> web.Response:
+        get_principal(request).require(KeyRole.ADMIN)
+        name = request.match_info["name"]
+        self.cluster.catalog.forget(name)
+        log.info("an operator has retired the model %r", name)
+        await self.cluster.shared.sync_now()
+        return json_response({"id": name, "object": "model", "deleted": True})
 
     async def _get_health(self, _: web.Request) -> web.Response:
         return json_response({"status": "ok"})

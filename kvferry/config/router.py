@@ -133,6 +133,13 @@ class RouterConfig(AdmissionOptions):
         variable="DECODE_URLS",
         metavar="URL",
     )
+    expected_models: tuple[str, ...] = routing_option(
+        (),
+        "Models that get 503 instead of 404 before any instance has served them. Routers remember served models in Redis, so "
+        "this is needed only with an embedded directory, or for a pool that starts at zero.",
+        values.list_of(str),
+        metavar="NAME",
+    )
     engine: Engine = routing_option(
         Engine.VLLM,
         "Engine of the --prefill and --decode instances. Sidecars announce the engine of theirs.",

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
-from kvferry.errors import KvferryError, NotFoundError, NoWorkersError, Stage, Where
+from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
@@ -136,12 +136,27 @@ class CombinedBackend:
             return endpoints[engine].handle(exchange, raw)
         return self._choose_engine(endpoints, exchange, raw)
 
+    async def _find_absent_endpoint(self, endpoints: Mapping[str, Endpoint], raw: bytes) -> Endpoint | None:
+        """Return the endpoint for a request whose model has lost its instances, which may have been the last of their engine."""
+        engines = {name: engine for engine, name in self._registry.list_absent_models()}
+        if not engines:
+            return None
+        try:
+            body = await offload(len(raw), bodies.read, raw)
+        except InvalidRequestError:  # Some routes take a form, or no body.
+            return None
+        name = str(body.get("model") or "")
+        engine = engines.get(name) or engines.get(name.rpartition(":")[0])
+        return endpoints.get(engine) if engine else None
+
     async def _choose_engine(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
         """Pass a request to one of the engines that implement its route. The body is parsed only if there is a choice."""
         active = self._list_engines()
         engines = [engine for engine in active if engine in endpoints]
         fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
-        if len(engines) > 1:
+        if absent := await self._find_absent_endpoint(endpoints, raw):
+            await absent.handle(exchange, raw)
+        elif len(engines) > 1:
             body = await offload(len(raw), bodies.read, raw) if fallback.method != "GET" else {}
             proxy = self._find_proxy(str(body.get("model") or ""))
             await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)

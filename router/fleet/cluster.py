@@ -33,6 +33,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
 from kvferry.router.fleet.blame import may_be_lag
+from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.coverage import assess_models
 from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.instances import Pair
@@ -98,6 +99,7 @@ class Cluster:
         self.shared = SharedState(clock, open_store(directory))
         self.peers = Peers(self.shared, self.registry, self.gate.controller, clock.now)
         self.flights = FlightExchange(self.shared.router_id, self.scheduler, clock, self.peers.has_any)
+        self.catalog = Catalog(self.shared, self.registry)
         self.suspensions = Suspensions(self.shared, self.registry)
         self.shared.subscribers.append(lambda: self.suspensions.apply(clock.now()))
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
@@ -137,6 +139,7 @@ class Cluster:
         self._listing = listing
         before = self.registry.get_nodes_by_name()
         self.registry.set_nodes(listing)
+        self.catalog.note_nodes(self.clock.now())
         after = self.registry.get_nodes_by_name()
         for name, node in after.items():
             if (known := before.get(name)) is not node and known != node:
@@ -190,14 +193,18 @@ class Cluster:
         return flight
 
     def require_listing(self, model: str) -> None:
-        """Raise NoWorkersError if an unknown model may have instances that the directory has not been able to list yet."""
-        if self._listings is not None and self._listings.is_partial(self.clock.now()):
-            raise NoWorkersError(
-                f"no instance of model {model[:200]!r} is known yet",
-                where=Where(stage=Stage.ADMISSION),
-                why="the directory was unavailable when the router started",
-                hint=_SEE_READY,
-            )
+        """Raise NoWorkersError if a model that no instance lists has lost its instances, or may have some that are not known."""
+        now = self.clock.now()
+        if self.registry.is_absent(model):
+            raise self.catalog.explain_absence(model)
+        if self._listings is not None and self._listings.is_partial(now):
+            why = "the directory was unavailable when the router started"
+        elif not self.registry.is_known_model(model) and (instance := self.catalog.find_unidentified(now)):
+            why = f"{instance} has not reported its model since the router started"
+        else:
+            return
+        what = f"no instance of model {model[:200]!r} is known yet"
+        raise NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=_SEE_READY)
 
     def is_own_fault(self, error: KvferryError, started: float) -> bool:
         """Return whether a stall of the router explains the failure of a call that began at ``started``."""
@@ -267,6 +274,8 @@ class Cluster:
 
     def _explain_unavailable(self, demand: Demand, failures: Failures) -> NoWorkersError:
         hint = _SEE_READY
+        if self.registry.is_absent(demand.model) and not failures.decodes:
+            return self.catalog.explain_absence(demand.model)
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
         if demand.needs_handoff:

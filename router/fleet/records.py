@@ -46,6 +46,20 @@ class Incompatible:
     error: KvferryError
 
 
+@dataclass(frozen=True, slots=True)
+class KnownModel:
+    """A name that an instance has listed. Routers of other releases read this, so only add optional fields.
+
+    Attributes:
+        base: The model of which it is an alias or an adapter, or else the name itself.
+        is_unloaded: Its instances have dropped it while they went on serving ``base``.
+    """
+
+    engine: str
+    base: str
+    is_unloaded: bool = False
+
+
 @dataclass(slots=True, eq=False)
 class Record:
     """The mutable state of one instance.

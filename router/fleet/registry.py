@@ -15,9 +15,9 @@ from kvferry.errors import FingerprintMismatchError, KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
 from kvferry.router.fleet.blame import HungError, Ledger
-from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.pairs import PairTable
-from kvferry.router.fleet.records import Incompatible, PairState, PairStatus, Record
+from kvferry.router.fleet.records import Incompatible, KnownModel, PairState, PairStatus, Record
 from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeAddress, NodeId, Role
 
@@ -42,6 +42,7 @@ class Registry:
     def __init__(self) -> None:
         self.records: dict[str, Record] = {}
         self.ledger = Ledger()
+        self.known_models: Mapping[str, KnownModel] = {}  # The catalog keeps this current.
         self._changed_at: dict[str, float] = {}  # By model.
         self._unlisted: dict[str, tuple[Record, float]] = {}
         self._draining: dict[str, Record] = {}  # Removed instances that still have requests in flight.
@@ -216,7 +217,7 @@ class Registry:
 
     def find_standalone(self, model: str, engine: str) -> list[Record]:
         """Return the standalone decode instances of a model, ready or not. For an unknown model, return all of them."""
-        is_known = (model and self.serves(model, engine)) or self.is_away(model)
+        is_known = (model and self.serves(model, engine)) or self.is_away(model) or self.is_absent(model)
         groups = [group for _, group in self._table.listed.find(engine, model, _DECODE)] if is_known else [self.records]
         records = (each for group in groups for each in group.values() if each.instance.kv_format.engine == engine)
         return [each for each in records if each.instance.standalone and each.instance.role.decodes]
@@ -225,6 +226,31 @@ class Registry:
         """Return whether a standalone decode instance of the model has vanished from the directory and may return."""
         instances = (record.instance for record, _ in self._unlisted.values())
         return any(each.standalone and each.role.decodes and model in each.models for each in instances)
+
+    def stop_awaiting(self, model: str) -> None:
+        """Forget the vanished instances of a model that is retired."""
+        for record, since in list(self._unlisted.values()):
+            if model in record.instance.models:
+                self._remove(record, since)
+
+    def is_absent(self, model: str) -> bool:
+        """Return whether a model, alias or adapter is expected to be served, but no decode instance lists it."""
+        known = self.known_models.get(model)
+        if known is None or known.is_unloaded:
+            return False
+        return not any(self.serves(model, engine) for engine in (VLLM, SGLANG, REFERENCE))
+
+    def is_known_model(self, model: str) -> bool:
+        """Return whether any instance lists a name, or is remembered to have listed it."""
+        return model in self.known_models or self.has_instances(model)
+
+    def has_instances(self, model: str) -> bool:
+        """Return whether an instance of any engine and role lists this exact name."""
+        return any((engine, model, side) in self._table.listed.groups for engine in (VLLM, SGLANG, REFERENCE) for side in _SIDES)
+
+    def list_absent_models(self) -> list[tuple[str, str]]:
+        """Return the engine and the name of each model, alias and adapter that :meth:`is_absent`."""
+        return sorted((known.engine, name) for name, known in self.known_models.items() if self.is_absent(name))
 
     def serves(self, model: str, engine: str) -> bool:
         """Return whether a decode instance lists this exact model name."""

@@ -175,21 +175,32 @@ class ProxyBackend(ABC, Generic[M]):
         """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.
 
         In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
-        Raises NoWorkersError if an outage of the directory may be why the model is unknown.
+        Raises NoWorkersError if the model has lost its instances, or if the router may not know of them yet.
         """
+        registry = self.cluster.registry
+        settling_seconds = self.cluster.catalog.get_settling_seconds(self.cluster.clock.now())
+        if settling_seconds and model and not registry.is_known_model(model):
+            await asyncio.sleep(settling_seconds)
         now = self.cluster.clock.now()
-        is_known = self.cluster.registry.serves(model, self.engine)
+        is_known = registry.serves(model, self.engine)
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
         if (key or not is_known) and now >= self._next_refresh[is_known]:
             self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)
             self._refresh = self.cluster.spawn(self._list_each(key, only_protected=is_known))
         if not is_known and self._refresh is not None:
             await asyncio.shield(self._refresh)
-        if model and not is_known:
-            registry = self.cluster.registry
+        if model and not registry.serves(model, self.engine):
             is_expected = registry.is_away(model) or registry.is_changing(model, self.engine, now)
-            if not is_expected and not registry.is_listed(model, self.engine, side=1):
+            if not (is_expected or self._may_serve_unlisted(model)):
                 self.cluster.require_listing(model)
+
+    def _may_serve_unlisted(self, model: str) -> bool:
+        """Return whether a request should try the decode instances whose models are unknown, such as for lack of a key."""
+        registry = self.cluster.registry
+        if registry.is_absent(model) or not registry.serves(ANY_MODEL, self.engine):
+            return False
+        is_any_identified = bool(registry.known_models)
+        return not is_any_identified or bool(registry.list_ready(ANY_MODEL, self.engine, side=1))
 
     def request_report(self, prefill: M, name: RequestId, address: str) -> asyncio.Future[HandoffReport | None] | None:
         """Start fetching and counting a hand-off's report from the sidecar at ``address``, unless that recently failed."""

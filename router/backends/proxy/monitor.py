@@ -109,7 +109,9 @@ class ProxyMonitor:
             body = dict(from_json(raw))
             if status == 200:
                 self._rename_models(body["data"])
+                previous = self.instance.models
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
+                self._cluster.catalog.note_models(self.instance.kv_format.engine, self.instance.models, previous)
                 self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
                 self.cache.models = tuple(name for name in self.instance.models if name not in self.adapters)
         except (ValueError, KeyError, TypeError):

@@ -128,7 +128,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._backend = backend
         self.sampler = backend.sampler
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
-        has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
+        has_adapter = isinstance(adapter, str) and backend.engine == SGLANG and backend.cluster.registry.is_known_model(adapter)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
         self._prefixes: list[tuple[int, float]] = []
         self._conversation: Conversation | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 
 from kvferry.config import RouterConfig
 from kvferry.router.backends.proxy.backend import ProxyBackend
@@ -17,6 +18,7 @@ from kvferry.types import Role
 __all__ = ["SglangBackend"]
 
 _SUSPENSION_SECONDS = 3.0
+_MAX_FREE_NAMES = 1024
 
 
 class SglangBackend(ProxyBackend[Monitor]):
@@ -28,6 +30,7 @@ class SglangBackend(ProxyBackend[Monitor]):
         super().__init__(cluster, config, session)
         # Every request is handed off, so no policy has a choice with one instance per role.
         self.prefixes = PrefixFinder(cluster, is_predictive=False, engine=SGLANG)
+        self._free_names: set[int] = set()  # Hashes of the names that have stood for the only model.
 
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or let requests prefer other pairs for a while after a failed hand-off."""
@@ -42,12 +45,34 @@ class SglangBackend(ProxyBackend[Monitor]):
 
     def resolve_model(self, name: str) -> str:
         """Also accept SGLang's spellings ``default`` and ``MODEL:ADAPTER``."""
+        registry = self.cluster.registry
         base, _, adapter = name.rpartition(":")
-        if self.cluster.registry.serves(name, SGLANG):
+        if registry.serves(name, SGLANG) or name in registry.known_models:
             return name
-        if base and self.cluster.registry.serves(base, SGLANG):
+        if registry.is_absent(base):
+            return base
+        if base and (registry.serves(base, SGLANG) or adapter in registry.known_models):
             return adapter or base
         return super().resolve_model("" if name == "default" else name)
+
+    async def resolve_unlisted(self, name: str, headers: Mapping[str, str]) -> str:
+        """Return the fleet's only model for a name that has never been served, because SGLang accepts any. Else return ``name``.
+
+        Raises NoWorkersError if the name may belong to instances that the router does not know yet.
+        """
+        registry = self.cluster.registry
+        if not name or registry.is_known_model(name) or registry.is_away(name):
+            return name
+        # Clients may use such a name in every request, so only its first use waits for all instances to list their models.
+        if hash(name) not in self._free_names:
+            await self.refresh_models(name, headers)
+        only = self.cluster.catalog.find_only_model()
+        if only is None or registry.is_known_model(name):
+            return name
+        if len(self._free_names) >= _MAX_FREE_NAMES:
+            self._free_names.clear()
+        self._free_names.add(hash(name))
+        return only
 
     def _forget(self, name: str) -> None:
         super()._forget(name)

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Feature, Withheld
-from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, UnknownModelError, Where
+from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
@@ -85,13 +85,15 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     async def prepare(self) -> Demand:
         splits = self.call.path in SPLIT_PATHS
         registry = self._backend.cluster.registry
+        if self._model == self.call.body.get("model"):  # The adapter in MODEL:ADAPTER must exist.
+            self.model = self._model = await self._backend.resolve_unlisted(self._model, self.call.headers)
         if splits and self._backend.history is not None and not self._prefixes:
             self._hash_prompt(serialize_prompt({**self.call.body, **self.encoded}))
         hits = await self._estimate_hits()
         if splits and not (self.is_resumed or registry.serves(self._model, SGLANG) or registry.is_away(self._model)):
-            known = {model for each in self._backend.monitors.values() for model in each.instance.models}
-            if known.isdisjoint((self._model, ANY_MODEL)) and self._model != ANY_MODEL:
-                raise UnknownModelError(f"model: {self._model[:200]!r} does not exist", hint="See /v1/models.", field="model")
+            may_be_listed = registry.has_instances(self._model) or registry.serves(ANY_MODEL, SGLANG)
+            if not may_be_listed and self._model != ANY_MODEL:
+                raise self._backend.cluster.catalog.explain_unknown(self._model)
         demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
         if not splits or self._backend.history is None or self.is_resumed:
             return demand

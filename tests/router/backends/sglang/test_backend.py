@@ -118,7 +118,7 @@ async def test_both_instances_get_the_routers_bootstrap_room_and_the_tenants_sal
             (10, 0.25)
         ] * 2
         assert (await cluster.complete(model="default")).status_code == 200
-        assert (await cluster.complete(model="other")).status_code == 404
+        assert (await cluster.complete(model="other")).status_code == 200
         for path in ("/v1/embeddings", "/update_weights_from_disk"):
             assert (await cluster.http.post(path, json={})).status_code == 404
 

@@ -1,0 +1,198 @@
+"""What clients get for a model that has lost its instances, and for a name that was never served."""
+
+import contextlib
+import shutil
+from dataclasses import replace
+
+import pytest
+from aiohttp.test_utils import RawTestServer
+
+from kvferry.clock import SystemClock
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.node import EngineInfo
+from kvferry.types import Role
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.node import FakeNode
+from tests.fakes.vllm import FakeVllm, free_port, listening
+from tests.router.backends.sglang.test_backend import FakeSglang
+from tests.support.redis_server import RedisServer
+
+ADMIN_KEY = "an-admin-key-of-sufficient-length"
+ADMIN = {"authorization": f"Bearer {ADMIN_KEY}"}
+only_sglang = pytest.mark.parametrize("pods", ["sglang"], indirect=True)
+
+
+class Pods:
+    """Announces a prefill and a decode instance for each model."""
+
+    def __init__(self, engine, stack, template):
+        self.engine = engine
+        self.stack = stack
+        self.template = template
+        self.directory = EmbeddedDirectory(SystemClock())
+        self.servers = {}
+        self.nodes = {}
+
+    def describe_sidecar(self, name):
+        return replace(self.template, address=replace(self.template.address, node=name), worker=None)
+
+    async def start(self, model, *adapters):
+        kept = {}
+        for role in (Role.PREFILL, Role.DECODE):
+            if self.engine == "vllm":
+                server = FakeVllm(kept)
+                url = await self.stack.enter_async_context(listening(server))
+            else:
+                server = FakeSglang(role.value)
+                listener = await self.stack.enter_async_context(RawTestServer(server.handle))
+                url = f"http://127.0.0.1:{listener.port}"
+            engine = EngineInfo(self.engine, url, 1, replace(self.template.worker, model=model, role=role))
+            self.servers[model, role] = server
+            self.nodes[model, role] = replace(self.describe_sidecar(f"{model}-{role.value}"), engine=engine)
+        self.set_adapters(model, *adapters)
+        for role in (Role.PREFILL, Role.DECODE):
+            await self.directory.announce(self.nodes[model, role], 600)
+
+    def set_adapters(self, model, *adapters):
+        for role in (Role.PREFILL, Role.DECODE):
+            server = self.servers[model, role]
+            server.models = (model, *adapters)
+            server.adapters = adapters
+            cards = [{"id": model}, *({"id": each, "parent": model} for each in adapters)]
+            server.info = {"served_model_name": model, "data": cards}
+
+    async def stop(self, router, model, roles=(Role.PREFILL, Role.DECODE)):
+        for role in roles:
+            await self.directory.withdraw(self.nodes[model, role].address)
+        registry = router.router.cluster.registry
+        await eventually(lambda: not (registry.serves(model, self.engine) or registry.is_away(model)), "its pods are gone", 60)
+
+    async def start_router(self, *models, **options):
+        router = await self.stack.enter_async_context(serving([], wait_ready=False, listed_in=self.directory, **options))
+        for model in models:
+            await wait_for_status(router, model, 200)
+        return router
+
+
+@pytest.fixture(params=["vllm", "sglang"])
+async def pods(request, model_dir, hub, monkeypatch):
+    for module in ("fleet.registry", "backends.proxy.backend"):
+        monkeypatch.setattr(f"kvferry.router.{module}._RETENTION_SECONDS", -1)
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    node = FakeNode("template", Role.DECODE, model_dir, hub)
+    await node.start(EmbeddedDirectory(SystemClock()))
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(node.die)
+        yield Pods(request.param, stack, node.info)
+
+
+async def ask(router, model, path="/v1/completions"):
+    return await router.http.post(path, json={"model": model, "prompt": "the fox"})
+
+
+async def wait_for_status(router, model, status):
+    async def has_status():
+        is_ready = router.router.cluster.registry.is_ready()
+        return is_ready and (await ask(router, model)).status_code == status
+
+    await eventually(has_status, f"{model} gets {status}", 60)
+
+
+def assert_absent(response, model):
+    assert response.status_code == 503
+    assert f"model {model!r} has no decode instance" in response.json()["error"]["message"]
+    assert "retry-after" in response.headers
+
+
+async def test_model_without_pods_is_unavailable_until_they_return(pods):
+    await pods.start("a")
+    await pods.start("b", "lora")
+    router = await pods.start_router("a", "b", "lora")
+    for role in (Role.DECODE, Role.PREFILL):
+        await pods.stop(router, "b", [role])
+        for name in ("b", "lora"):
+            assert_absent(await ask(router, name), name)
+            assert_absent(await ask(router, name, "/tokenize"), name)
+            assert_absent(await router.http.get(f"/v1/models/{name}"), name)
+    assert (await ask(router, "a")).status_code == 200
+    assert (await ask(router, "never")).status_code == 404
+    await pods.stop(router, "a")
+    assert_absent(await ask(router, "b"), "b")
+    await pods.start("b", "lora")
+    await wait_for_status(router, "lora", 200)
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
+async def test_later_routers_know_an_absent_model_until_an_operator_deletes_it(pods, tmp_path):
+    redis = RedisServer(tmp_path)
+    pods.stack.callback(redis.kill)
+    await eventually(redis.socket.exists, "Redis listens")
+    pods.directory = RedisDirectory(redis.url)
+    pods.stack.push_async_callback(pods.directory.close)
+    for names in (["a"], ["org/b", "lora"], ["c"]):
+        await pods.start(*names)
+    first = await pods.start_router("a", "lora", "c")
+    await pods.stop(first, "org/b")
+    await first.router.cluster.shared.sync_now()
+    second = await pods.start_router("a", admin_key=ADMIN_KEY)
+    for name in ("org/b", "lora"):
+        assert_absent(await ask(second, name), name)
+
+    assert (await second.http.delete("/v1/models/org/b")).status_code == 401
+    for name, status in (("a", 400), ("never", 404), ("", 404), ("org/b", 200)):
+        assert (await second.http.delete(f"/v1/models/{name}", headers=ADMIN)).status_code == status
+    for name in ("org/b", "lora"):
+        await wait_for_status(first, name, 404)
+
+
+async def test_expected_model_is_unavailable_before_its_first_pod(pods):
+    await pods.start("a")
+    router = await pods.start_router("a", expected_models=("b",))
+    assert_absent(await ask(router, "b"), "b")
+    assert (await ask(router, "never")).status_code == 404
+
+
+async def test_unknown_name_is_retryable_while_engines_load_that_a_new_router_has_never_seen(pods, monkeypatch):
+    monkeypatch.setattr("kvferry.router.fleet.registry._STARTUP_SECONDS", 0)
+    await pods.start("a")
+    await pods.directory.announce(pods.describe_sidecar("b-decode"), 600)
+    router = await pods.start_router("a")
+    response = await ask(router, "b")
+    assert response.status_code == 503
+    assert "b-decode has not reported its model" in response.text
+    await pods.start("b")
+    await wait_for_status(router, "b", 200)
+    await wait_for_status(router, "never", 404)
+
+
+async def test_unknown_name_is_retryable_while_a_configured_instance_has_never_responded():
+    async with listening(FakeVllm({})) as url:
+        urls = (url, f"http://127.0.0.1:{free_port()}")
+        async with serving([], wait_ready=False, prefill=urls, decode=urls) as router:
+            await wait_for_status(router, "m", 200)
+            assert (await ask(router, "b")).status_code == 503
+
+
+async def test_unloaded_adapter_is_not_found(pods):
+    await pods.start("a", "lora")
+    router = await pods.start_router("lora")
+    pods.set_adapters("a")
+    await wait_for_status(router, "lora", 404)
+
+
+@only_sglang
+async def test_any_name_selects_sglangs_only_model(pods):
+    await pods.start("a", "lora")
+    router = await pods.start_router("a")
+    for name in ("gpt-4", "gpt-4", "org/other", "gpt-4:lora"):
+        assert (await ask(router, name)).status_code == 200
+        assert pods.servers["a", Role.DECODE].bodies[-1]["model"] == name
+    assert (await ask(router, "a:missing")).status_code == 404
+
+    await pods.start("b", "other")
+    await wait_for_status(router, "gpt-4", 404)
+    await wait_for_status(router, "b:other", 200)
+    await pods.stop(router, "b")
+    assert_absent(await ask(router, "b:lora"), "b")
+    assert_absent(await router.http.post("/generate", json={"text": "a", "lora_path": "other"}), "other")
