@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
+from kvferry.router.scheduling.estimates.activity import Activity
 from kvferry.router.scheduling.estimates.fits import LinearFit, Ratio, Samples
 from kvferry.router.scheduling.estimates.stalls import Streams
 
@@ -70,6 +71,7 @@ class Backlog:
         used_tokens: The KV tokens of all running requests when the engine's metrics were last read, or None before that.
         num_mirrored_decodes: The other routers' part of ``num_decodes``, which has ``mirrored_tokens``.
         mirrored_prefill_seconds: The predicted time of their flights in the prefill queue.
+        activity: The recent history of the prefill queue.
     """
 
     busy_until: float = -math.inf
@@ -94,6 +96,7 @@ class Backlog:
     num_mirrored_decodes: int = 0
     mirrored_tokens: int = 0
     mirrored_prefill_seconds: float = 0.0
+    activity: Activity = field(default_factory=Activity)
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""
@@ -114,6 +117,7 @@ class Backlog:
         self.num_prefills += 1
         self._queued_seconds += seconds
         self.total_prefill_seconds += seconds
+        self.activity.update(math.inf, now, waited_seconds=max(0.0, self.busy_until - now))
         self.busy_until = max(self.busy_until, now) + seconds
         self._recent_seconds = self.get_recent_prefill_seconds(window, now) + seconds
         self._recent_at = now
@@ -127,12 +131,14 @@ class Backlog:
             self._recent_seconds = max(0.0, self._recent_seconds - seconds)
         restarted = max(now, self._foreign_until) + self._queued_seconds
         self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
+        self._update_activity(now)
 
     def detach_prefill(self, seconds: float, now: float) -> None:
         """Let a prefill whose end will not be reported leave the queue at its predicted time."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
         self._foreign_until = max(now, self._foreign_until) + seconds
+        self._update_activity(now)
 
     def get_foreign_seconds(self, now: float) -> float:
         """Return what is left of the prefills whose end this router will not see."""
@@ -149,6 +155,11 @@ class Backlog:
         """Replace the prefill time that requests from elsewhere add to the queue."""
         self.busy_until = max(now, self.busy_until - max(0.0, self._foreign_until - now)) + seconds
         self._foreign_until = now + seconds
+        self._update_activity(now)
+
+    def _update_activity(self, now: float) -> None:
+        if not self.num_prefills:  # Otherwise it is busy until the last one ends, whatever was predicted.
+            self.activity.update(self.busy_until, now)
 
     def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
         """Train ``fit`` with the prefill that was just removed. Pass None if its time does not reflect the engine's speed."""
