@@ -20,6 +20,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.audit.marks import Sampler
+from kvferry.router.backends.proxy.adapters.keeper import AdapterKeeper
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.miss_tracking import MissLedger
@@ -62,6 +63,7 @@ class ProxyBackend(ABC, Generic[M]):
         self.misses = MissLedger(cluster)
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
+        self.adapters = AdapterKeeper(cluster, self.engine, self.monitors)
         self.sampler: Sampler | None = None
         self.mover = Mover(cluster, self.monitors)
         self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
@@ -178,6 +180,7 @@ class ProxyBackend(ABC, Generic[M]):
         Raises NoWorkersError if the model has lost its instances, or if the router may not know of them yet.
         """
         registry = self.cluster.registry
+        await self.adapters.ensure_loaded(model)
         settling_seconds = self.cluster.catalog.get_settling_seconds(self.cluster.clock.now())
         if settling_seconds and model and not registry.is_known_model(model):
             await asyncio.sleep(settling_seconds)
