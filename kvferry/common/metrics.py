@@ -91,7 +91,7 @@ TABLE: tuple[Metric, ...] = (
         Kind.COUNTER,
         ("why",),
         "Prompts whose cached prefix was estimated instead of looked up, by cause: no_cache_reports, timeout, "
-        "unavailable, refused, media, unsupported, too_long or adapter.",
+        "busy, unavailable, refused, media, unsupported, too_long or adapter.",
     ),
     Metric(
         "sequential_dispatches",

@@ -31,13 +31,19 @@ class AdmissionOptions(MtlsOptions):
         None,
         "Maximum number of concurrent requests. Further requests get HTTP 429, unless --max-queue lets them wait.",
         positive=True,
-        default_text="256 per decode instance",
+        default_text="what the engines can run",
     )
-    max_queue: int = _admission_option(0, "Number of requests beyond --max-requests that may wait in the router.")
-    max_backlog: float = _duration_option(
-        2.0,
-        "Requests wait in the router's fair queue while every prefill instance has this much work ahead of it. "
-        "0 or none sends them on at once.",
+    max_queue: int | None = _admission_option(
+        None,
+        "Number of requests that may wait in the router beyond --max-requests, or without that, beyond 256 per decode "
+        "instance of their model.",
+        default_text="0 with --max-requests, else what fits into --max-inflight-bytes",
+    )
+    max_backlog: float | None = _duration_option(
+        None,
+        "Requests wait in the router's fair queue while every prefill instance has this much work ahead of it, or every decode "
+        "batch is full. With a value, no room is kept free for other tenants. 0 or none sends requests on at once.",
+        default_text="2s, and less for a tenant beyond its share",
     )
     ttft_objective: float = _duration_option(
         0.0, "Respond with HTTP 429 if load would delay a request's first token beyond this time.", default_text="none"

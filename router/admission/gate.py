@@ -10,9 +10,10 @@ from kvferry.clock import Clock
 from kvferry.common.metrics import Metrics
 from kvferry.common.open_files import create_limit_error
 from kvferry.config.admission import AdmissionOptions
-from kvferry.errors import OverloadedError, Stage, Where
+from kvferry.errors import OverloadedError
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
 from kvferry.router.admission.pressure import Work, measure_pressure
+from kvferry.router.admission.rejections import create_rejection
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.scheduling.scheduler import Scheduler
 
@@ -23,24 +24,18 @@ _POLL_SECONDS = 0.02
 # OpenAI's clients ignore a longer Retry-After.
 _MAX_RETRY_SECONDS = 60
 _GAUGES = ("pool_pressure", "queued_requests", "queued_tokens")
-_MESSAGES = {
-    Cause.FULL: ("the limit of {limit} concurrent requests is reached", "the router has no room for another"),
-    Cause.TTFT: ("the first token would miss --ttft-objective", "too much work is ahead of this request"),
-    Cause.TPOT: ("the request would miss --tpot-objective", "no decode instance can take it at that speed"),
-    Cause.TIMEOUT: ("the request timed out in the router's queue", "the instances were busy with other requests"),
-}
 
 
 class Gate:
     """Admission control for the requests of one event loop.
 
     Attributes:
-        max_open: The number of open requests, running or waiting, for which the process has descriptors.
+        is_patient: Time that a request spends behind others, here or in a working engine, does not count as idle.
     """
 
     def __init__(self, scheduler: Scheduler, clock: Clock, metrics: Metrics, running: RunningClock | None = None) -> None:
         self.controller = Controller(scheduler, Limits())
-        self.max_open = math.inf
+        self.is_patient = False
         self._scheduler = scheduler
         self._now = clock.now
         self._running = running or RunningClock(clock)
@@ -48,13 +43,24 @@ class Gate:
         self._waiters: dict[Entry, asyncio.Future[Rejection | None]] = {}
         self._on_upcoming: dict[Entry, Callable[[], None]] = {}
         self._poll: asyncio.TimerHandle | None = None
+        self._is_poll_due = False
+
+    @property
+    def max_open(self) -> float:
+        """The number of open requests, running or waiting, for which the process has descriptors."""
+        return self.controller.max_open
+
+    @max_open.setter
+    def max_open(self, value: float) -> None:
+        self.controller.max_open = value
 
     def configure(self, options: AdmissionOptions) -> None:
         self._metrics.counter("rejected_requests").labels("open_files")  # Its alert needs a series that starts at 0.
         self.controller.limits = Limits(
             max_requests=options.max_requests,
             max_queue=options.max_queue,
-            max_backlog=options.max_backlog,
+            max_backlog=Limits().max_backlog if options.max_backlog is None else options.max_backlog,
+            has_headroom=options.max_backlog is None,
             ttft_objective=options.ttft_objective,
             ttft_objective_tokens=options.ttft_objective_tokens,
             tpot_objective=options.tpot_objective,
@@ -67,27 +73,30 @@ class Gate:
         A request is read if it could displace a waiting one, because only its body may tell which tenant it belongs to.
         """
         if num_open >= self.max_open:
-            self._metrics.counter("rejected_requests").labels("open_files").inc()
-            return create_limit_error("the router"), 1
+            return self.reject(Cause.OPEN_FILES)
         controller = self.controller
-        if num_open < controller.max_running + controller.limits.max_queue + len(controller.waiting):
+        limits = controller.limits
+        if num_open < (limits.max_requests or math.inf) + (limits.max_queue or 0) + len(controller.waiting):
             return None
-        return self._report(Cause.FULL, controller.predict_slot_seconds(len(controller.waiting) + 1))
+        return self.reject(Cause.FULL, controller.predict_slot_seconds(len(controller.waiting) + 1))
+
+    def reject(self, cause: Cause, retry_seconds: float = 1.0) -> tuple[OverloadedError, int]:
+        """Count a rejection, and return its error and its Retry-After."""
+        self._metrics.counter("rejected_requests").labels(cause.value).inc()
+        error = create_rejection(cause, self._describe_limit(cause))
+        return error, math.ceil(min(max(retry_seconds, 1), _MAX_RETRY_SECONDS))
 
     async def enter(self, entry: Entry, on_upcoming: Callable[[], None] | None = None) -> tuple[OverloadedError, int] | None:
         """Wait for admission, or return an error and its Retry-After. Place the request at once, and always :meth:`leave`.
 
         ``on_upcoming`` is called once if the request has to wait, when its turn is near.
         """
-        rejection = self.controller.submit(entry, self._now())
-        if rejection and rejection.entry is not entry:
-            self._waiters.pop(rejection.entry).set_result(rejection)
-            rejection = None
+        rejection = self._submit(entry)
         if entry in self.controller.waiting:
             if on_upcoming:
                 self._on_upcoming[entry] = on_upcoming
             rejection = await self._wait(entry)
-        return self._report(rejection.cause, rejection.retry_seconds) if rejection else None
+        return self.reject(rejection.cause, rejection.retry_seconds) if rejection else None
 
     def leave(self, entry: Entry) -> None:
         self._waiters.pop(entry, None)
@@ -103,6 +112,19 @@ class Gate:
             pressure.labels(model, "decode").set(pool.decode)
             requests.labels(model).set(pool.num_queued)
             tokens.labels(model).set(pool.queued_tokens)
+
+    def _submit(self, entry: Entry) -> Rejection | None:
+        """Return the rejection of a new request, if any, and wake the requests that it displaces."""
+        now = self._now()
+        own = None
+        rejection = self.controller.submit(entry, now) or self.controller.shed(now)
+        while rejection:
+            if rejection.entry is entry:
+                own = rejection
+            else:
+                self._waiters.pop(rejection.entry).set_result(rejection)
+            rejection = self.controller.shed(now)
+        return own
 
     async def _wait(self, entry: Entry) -> Rejection | None:
         started = self._now()
@@ -120,14 +142,21 @@ class Gate:
     def _count_seconds_left(self, entry: Entry, started: float) -> float:
         """Return how much longer a request may wait. The router's own lag counts only against a TTFT objective."""
         lost = 0.0 if self.controller.limits.ttft_objective else self._running.count_lost(started)
-        return entry.deadline + lost - self._now()
+        progressed_at = max(started, self.controller.find_progress(entry))
+        stalled_at = progressed_at + entry.patience + self._running.count_lost(progressed_at)
+        return min(entry.deadline + lost, stalled_at) - self._now()
 
     def _schedule(self, seconds: float) -> None:
+        if self._is_poll_due:  # If each arrival replaced it, a flood would keep it from running.
+            return
         if self._poll:
             self._poll.cancel()
-        self._poll = asyncio.get_running_loop().call_later(seconds, self._admit_next) if self.controller.waiting else None
+        if self.controller.waiting:
+            self._poll = asyncio.get_running_loop().call_later(seconds, self._admit_next)
+            self._is_poll_due = not seconds
 
     def _admit_next(self) -> None:
+        self._is_poll_due = False
         self._schedule(_POLL_SECONDS)
         if entry := self.controller.admit_next(self._now()):
             self._waiters.pop(entry).set_result(None)
@@ -136,9 +165,20 @@ class Gate:
                 if notify := self._on_upcoming.pop(each, None):
                     notify()
 
-    def _report(self, cause: Cause, retry_seconds: float) -> tuple[OverloadedError, int]:
-        self._metrics.counter("rejected_requests").labels(cause.value).inc()
-        what, why = _MESSAGES[cause]
-        hint = f"Retry later, or {'raise --max-requests or --max-queue' if cause is Cause.FULL else 'add instances'}."
-        error = OverloadedError(what.format(limit=self.controller.max_running), where=Where(Stage.ADMISSION), why=why, hint=hint)
-        return error, math.ceil(min(max(retry_seconds, 1), _MAX_RETRY_SECONDS))
+    def _describe_limit(self, cause: Cause) -> str:
+        controller = self.controller
+        limits = controller.limits
+        match cause:
+            case Cause.FULL:
+                settings = {"--max-requests": limits.max_requests, "--max-queue": limits.max_queue}
+                return " and ".join(f"{flag} {value}" for flag, value in settings.items() if value is not None)
+            case Cause.TTFT:
+                return f"--ttft-objective {limits.ttft_objective:g}s"
+            case Cause.TPOT:
+                return f"--tpot-objective {limits.tpot_objective:g}s"
+            case Cause.TIMEOUT:
+                return "--idle-timeout or --request-timeout"
+            case Cause.BYTES:
+                return f"--max-inflight-bytes {controller.max_bytes}"
+            case Cause.OPEN_FILES:
+                return f"{controller.max_open} requests, because {create_limit_error('the router').why}"

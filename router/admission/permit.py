@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Protocol
 
@@ -14,6 +15,9 @@ __all__ = ["Lookahead", "Permit"]
 
 # Leaving the queue before the request's own timeout yields a 429, which clients retry, instead of a 504.
 _MAX_WAIT_FRACTION = 0.95
+
+OVERHEAD_BYTES = 48 << 10
+"""The memory that an open request takes besides its body: its connection, headers, tasks and state."""
 
 
 class Lookahead(Protocol):
@@ -30,12 +34,17 @@ class Permit:
     """A request's right to run. It covers all attempts, so retries and failovers do not queue again.
 
     Attributes:
+        priority: A lower value is more urgent.
+        admitted_at: When it was admitted. That is minus infinity at first, and infinity while it waits.
         retry_after: Seconds for the Retry-After header, once the request has been rejected.
         lookahead: Work that the next :meth:`acquire` starts if the request has to wait.
     """
 
     def __init__(self, gate: Gate, now: Callable[[], float], arrived: float) -> None:
         self.tenant = ""
+        self.priority = 0
+        self.num_body_bytes = 0
+        self.admitted_at = -math.inf
         self.retry_after: int | None = None
         self.lookahead: Lookahead | None = None
         self._gate = gate
@@ -43,16 +52,29 @@ class Permit:
         self._arrived = arrived
         self._entry: Entry | None = None
 
-    async def acquire(self, demand: Demand, seconds_left: float) -> Demand:
-        """Wait until the request may be placed, and return the demand to place. Raises OverloadedError if it is rejected."""
+    async def acquire(self, demand: Demand, seconds_left: float, patience: float = math.inf) -> Demand:
+        """Wait until the request may be placed, and return the demand to place. Raises OverloadedError if it is rejected.
+
+        It waits for at most ``seconds_left``, and for at most ``patience`` seconds in which its instances do no work.
+        """
         lookahead = self.lookahead
         self.lookahead = None
         if self._entry is not None:
             return demand
-        self._entry = Entry(demand, self.tenant, self._arrived, self._now() + _MAX_WAIT_FRACTION * seconds_left)
+        self._entry = Entry(
+            demand,
+            self.tenant,
+            self._arrived,
+            deadline=self._now() + _MAX_WAIT_FRACTION * seconds_left,
+            priority=self.priority,
+            num_bytes=OVERHEAD_BYTES + self.num_body_bytes,
+            patience=patience,
+        )
+        self.admitted_at = math.inf
         try:
             rejection = await self._gate.enter(self._entry, lookahead.start if lookahead else None)
         finally:
+            self.admitted_at = self._now()
             changed = lookahead.finish() if lookahead else None
         if rejection:
             error, self.retry_after = rejection

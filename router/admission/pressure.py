@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Controller, Limits
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.scheduler import Scheduler
 
@@ -138,10 +138,14 @@ def _measure_decode(record: Record, load: Load, scheduler: Scheduler, controller
     step = scheduler.get_profile(record.instance).step
     objective = controller.limits.tpot_objective
     num_own = record.backlog.num_decodes - record.backlog.num_mirrored_decodes
-    # The default number of slots belongs to the instance, whichever routers fill them. --max-requests limits only this router.
-    num_used_slots = num_own if controller.limits.max_requests else load.num_decodes
+    max_requests = controller.limits.max_requests
+    num_slots = record.batch.num_slots
+    if num_slots == math.inf and not max_requests:
+        num_slots = REQUESTS_PER_DECODE
+    # The slots belong to the instance, whichever routers fill them. --max-requests limits only this router.
     return max(
-        num_used_slots * max(1, controller.num_decode_instances) / controller.max_running,
+        load.num_decodes / num_slots,
+        num_own * max(1, controller.num_decode_instances) / (max_requests or math.inf),
         load.decode_tokens / min(record.backlog.capacity_tokens, record.instance.max_tokens),
         step.predict(1.0, load.num_decodes, load.decode_tokens) / objective if objective and load.num_decodes else 0.0,
     )

@@ -1,20 +1,24 @@
 """A request queue that shares prefill tokens between tenants by weight. Pure.
 
 This is start-time fair queueing: the tenant that has been served the fewest tokens goes next, whatever its next request costs.
-Each tenant's requests leave in arrival order, so small prompts cannot starve a large one.
+Each tenant's requests leave by priority and then in arrival order, so small prompts cannot starve a large one.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
+from bisect import insort
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
+from operator import attrgetter
 
 from kvferry.router.scheduling.demand import Demand
 
 __all__ = ["Entry", "TenantQueue"]
+
+_PRIORITY = attrgetter("priority")
 
 
 @dataclass(slots=True, eq=False)
@@ -24,6 +28,9 @@ class Entry:
     Attributes:
         deadline: When it must stop waiting.
         cost: Its uncached prompt tokens. This and ``prefill_seconds`` must not change while it is queued.
+        priority: A lower value is more urgent.
+        num_bytes: The memory that it takes in the router.
+        patience: For how many seconds it waits while its instances do no work.
     """
 
     demand: Demand
@@ -32,6 +39,9 @@ class Entry:
     deadline: float = math.inf
     cost: int = 1
     prefill_seconds: float = 0.0
+    priority: int = 0
+    num_bytes: int = 0
+    patience: float = math.inf
 
 
 @dataclass(slots=True)
@@ -41,7 +51,7 @@ class _Flow:
     weight: float
     served: float
     queued: float = 0.0
-    entries: dict[Entry, None] = field(default_factory=dict)
+    entries: list[Entry] = field(default_factory=list)
 
 
 class TenantQueue:
@@ -63,12 +73,24 @@ class TenantQueue:
         if entry.tenant not in self._flows:
             served = max(self._idle.pop(entry.tenant, 0.0), self._virtual_time)
             self._flows[entry.tenant] = _Flow(self._weights.get(entry.tenant, 1.0), served)
-        self._flows[entry.tenant].entries[entry] = None
+        insort(self._flows[entry.tenant].entries, entry, key=_PRIORITY)
         self._count(entry, 1)
 
     def peek(self) -> Entry:
         """Return the request to serve next. The queue must not be empty."""
-        return next(iter(min(self._flows.values(), key=lambda flow: flow.served).entries))
+        return min(self._flows.values(), key=lambda flow: flow.served).entries[0]
+
+    def list_heads(self) -> list[Entry]:
+        """Return each tenant's next request, in the order of their turns."""
+        return [flow.entries[0] for flow in sorted(self._flows.values(), key=attrgetter("served"))]
+
+    def is_head(self, entry: Entry) -> bool:
+        return self._flows[entry.tenant].entries[0] is entry
+
+    def get_tail(self, tenant: str) -> Entry | None:
+        """Return the request that a tenant would be served last, if it has any."""
+        flow = self._flows.get(tenant)
+        return flow.entries[-1] if flow else None
 
     def list_next(self, num_entries: int) -> list[Entry]:
         """Return the first requests in the order in which they would be served if no others arrived."""
@@ -88,9 +110,11 @@ class TenantQueue:
             # Virtual time always advances. Otherwise a stream of new tenants would stay ahead of an established one forever.
             total_weight = sum(each.weight for each in self._flows.values())
             self._virtual_time = max(self._virtual_time + entry.cost / total_weight, flow.served)
+            for each in self._flows.values():  # A tenant that has been passed over does not save up its turns.
+                each.served = max(each.served, flow.served)
             flow.served += entry.cost / flow.weight
             self._idle = {tenant: served for tenant, served in self._idle.items() if served > self._virtual_time}
-        del flow.entries[entry]
+        flow.entries.remove(entry)
         self._count(entry, -1)
         if not flow.entries:
             del self._flows[entry.tenant]
@@ -98,17 +122,19 @@ class TenantQueue:
                 self._idle[entry.tenant] = flow.served
 
     def find_excess(self) -> tuple[float, Entry]:
-        """Return the most requests per unit of weight that a tenant has, and that tenant's newest request."""
-        tails = ((len(flow.entries) / flow.weight, next(reversed(flow.entries))) for flow in reversed(self._flows.values()))
+        """Return the most requests per unit of weight that a tenant has, and that tenant's last request."""
+        tails = ((len(flow.entries) / flow.weight, flow.entries[-1]) for flow in reversed(self._flows.values()))
         return max(tails, key=lambda tail: (tail[0], tail[1].arrived))
 
     def predict_seconds_ahead(self, entry: Entry) -> float:
         """Return the prefill time of the queued requests that precede ``entry``, which is its tenant's newest."""
         own = self._flows[entry.tenant]
-        start = own.served + own.queued - entry.cost / own.weight
+        less_urgent = takewhile(lambda each: each.priority > entry.priority, reversed(own.entries))
+        num_behind = entry.cost + sum(each.cost for each in less_urgent)
+        start = own.served + own.queued - num_behind / own.weight
         ahead = 0.0
         for flow in self._flows.values():
-            if flow.served <= start and (head := next(iter(flow.entries))) is not entry:
+            if flow.served <= start and (head := flow.entries[0]) is not entry:
                 ahead += max(head.cost, flow.weight * min(flow.queued, start - flow.served))
         return ahead and ahead * (self.prefill_seconds - entry.prefill_seconds) / (self.num_tokens - entry.cost)
 

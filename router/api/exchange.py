@@ -25,12 +25,13 @@ from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
     NoWorkersError,
-    OverloadedError,
     PermissionDeniedError,
     Reason,
     Stage,
     Where,
 )
+from kvferry.router.admission.permit import OVERHEAD_BYTES
+from kvferry.router.admission.rejections import Cause
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
 from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
@@ -55,8 +56,9 @@ _DEFAULT_IDLE_SECONDS = 120.0
 _GRACE_SECONDS = 2.0
 _ERROR_WRITE_SECONDS = 0.5
 _PING_SECONDS = 30.0
-# A body up to this size is exempt from the limit on bytes in flight, so that large bodies cannot lock out small ones.
+# Requests with a body up to this size have memory beyond the limit on bytes in flight, so that large ones cannot lock them out.
 _SMALL_BODY_BYTES = 64 << 10
+_SPARE_BYTES = 64 << 20
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8"}
 _ADMISSION = Where(stage=Stage.ADMISSION)
 
@@ -96,6 +98,8 @@ class Admission:
         self.keep_alive_seconds = config.sse_keep_alive
         self.accounting = Accounting(config, cluster)
         cluster.gate.configure(config)
+        cluster.gate.is_patient = config.idle_timeout is None and config.request_timeout is None
+        cluster.gate.controller.max_bytes = config.max_inflight_bytes
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
         cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
@@ -205,6 +209,7 @@ class Exchange:
         run.client_read_at = self.delivery.get_read_at
         # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
         run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
+        run.permit.num_body_bytes = self.num_body_bytes
         self._end_idle_timeout()
 
     def _end_idle_timeout(self) -> None:
@@ -361,9 +366,14 @@ class Exchange:
 
     def _check_room(self, size: int) -> None:
         """Raise OverloadedError if other requests leave no room for a body of ``size`` bytes."""
-        limit = self._admission.max_inflight_bytes
-        others = self._admission.num_inflight_bytes - self.num_body_bytes
-        if size > _SMALL_BODY_BYTES and others and others + size > limit:
-            self._admission.cluster.metrics.counter("rejected_requests").labels("bytes").inc()
-            why = f"with those in flight, it would exceed {limit} bytes (--max-inflight-bytes)"
-            raise OverloadedError("the router has no room for the request body", where=_ADMISSION, why=why, hint="Retry later.")
+        admission = self._admission
+        limit = admission.max_inflight_bytes
+        others = admission.num_inflight_bytes - self.num_body_bytes
+        overhead = OVERHEAD_BYTES * len(admission.running)
+        if size <= _SMALL_BODY_BYTES:
+            is_full = others + overhead > max(limit, admission.max_body_bytes) + _SPARE_BYTES
+        else:  # Half of the spare memory is left for small bodies.
+            is_full = others > 0 and others + size + max(0, overhead - _SPARE_BYTES // 2) > limit
+        if is_full:
+            error, _ = admission.cluster.gate.reject(Cause.BYTES)
+            raise error

@@ -12,6 +12,7 @@ from kvferry.common.protocol.features import FeatureOff
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.scheduling.estimates.batch import Batch
 from kvferry.router.scheduling.estimates.engines import Backlog
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]
@@ -86,6 +87,7 @@ class Record:
     rejects_key: bool = False
     features_off: tuple[FeatureOff, ...] = ()
     num_mirrored: int = 0
+    batch: Batch = field(default_factory=Batch)
 
     @property
     def is_paused(self) -> bool:

@@ -23,7 +23,7 @@ from kvferry.router.fleet.blame import RouterError, StoppingError
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
-from kvferry.router.request import steps
+from kvferry.router.request import patience, steps
 from kvferry.router.request.diagnosis import diagnose_step
 from kvferry.router.request.failover import explain_failure
 from kvferry.router.request.feedback import Feedback
@@ -46,6 +46,8 @@ T = TypeVar("T")
 # A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
 # is left to finish.
 _LOST_SECONDS = 2.0
+# A stream reports its progress at each check, which must be in time for the requests that wait behind it.
+_CHECKS_PER_TIMEOUT = 4
 # When a request ends, its Run object overwrites its references to the backend's request and attempt objects with this
 # placeholder. Those objects refer back to the Run, and the cycle would keep their large bodies in memory until the garbage
 # collector runs.
@@ -111,6 +113,7 @@ class Run(Generic[T]):
         self._now = cluster.clock.now
         self._rules = rules
         self._idle_seconds = idle_seconds
+        self._waited_until = arrived  # The time until then was spent behind other requests, and does not count as idle.
         self._only = only
         self._machine = Attempts(rules)
         self._steps = StepTasks()
@@ -513,11 +516,16 @@ class Run(Generic[T]):
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
-            self._demand = await self.permit.acquire(self._demand, self.seconds_left())
+            self._demand = await self._wait_for_admission()
             pair = await self._place()
         self._attempt = self._request.start(pair)
         self.pair = pair
         return steps.Chosen(pair.is_aggregated), None
+
+    async def _wait_for_admission(self) -> Demand:
+        if not self._cluster.gate.is_patient:
+            return await self.permit.acquire(self._demand, self.seconds_left())
+        return await self.permit.acquire(self._demand, self._rules.deadline - self._now(), self._idle_seconds)
 
     async def _place(self) -> Pair:
         pair, flight = await place_attempt(
@@ -530,22 +538,35 @@ class Run(Generic[T]):
         return pair
 
     def _expires_at(self) -> float:
+        progressed_at = self._find_progress()
+        if self._cluster.gate.is_patient:
+            admitted_at = min(self.permit.admitted_at, self._now())
+            progressed_at = max(progressed_at, admitted_at, self._waited_until)
+        return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
+
+    def _find_progress(self) -> float:
         if self.pair is None:
-            return min(self._rules.deadline, self._arrived + self._idle_seconds + self._cluster.running.count_lost(self._arrived))
+            return self._arrived
         progressed_at = self.last_token_at if self._end else max(self.last_token_at, self._attempt.progressed_at())
         if self.current_move:
             progressed_at = max(progressed_at, self.current_move.attempt.progressed_at())
         progressed_at = max(progressed_at, self._outputs.consumed_at)
         if self._outputs.is_producer_blocked:
             progressed_at = max(progressed_at, self.client_read_at())
-        return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
+        return progressed_at
 
     def _start_timer(self, expires_at: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(max(expires_at - self._now(), 0.001), self._check_timeout)
+        seconds = expires_at - self._now()
+        if self._cluster.gate.is_patient:
+            seconds = min(seconds, self._idle_seconds / _CHECKS_PER_TIMEOUT)
+        self._timer = asyncio.get_running_loop().call_later(max(seconds, 0.001), self._check_timeout)
 
     def _check_timeout(self) -> None:
         """End the request, or re-arm the timer if it made progress. This is cheaper than resetting a timer for each token."""
         self.recall()
+        patience.note_output(self.feedback.flight, self.last_token_at)
+        if not self._outputs.is_producer_blocked:
+            self._waited_until = max(self._waited_until, patience.find_progress(self.feedback.flight))
         if self._now() < (expires_at := self._expires_at()):
             self._start_timer(expires_at)
         else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvferry.router.fleet.blame import Target
 from kvferry.router.fleet.instances import Pair
@@ -15,6 +15,8 @@ __all__ = ["Candidates", "find_candidates", "has_alternative"]
 
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
+# Full batches that differ by less than this fraction count as equal, so that a conversation can stay with its KV.
+_FILL_TOLERANCE = 0.05
 
 
 @dataclass(slots=True)
@@ -48,6 +50,35 @@ class Candidates:
 
 def find_candidates(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
     """Yield the candidates of each compatibility class, first the preferred ones and then ever less desirable ones."""
+    for classes in _find_usable(registry, demand, failures, now):
+        if with_slots := _prefer_free_slots(classes):
+            yield with_slots
+        yield classes
+
+
+def _prefer_free_slots(classes: list[Candidates]) -> list[Candidates]:
+    """Drop the decode instances whose batch is full, or keep the least overfull ones. Return nothing if no batch is full."""
+    fills = {}
+    has_free_slot = False
+    for candidates in classes:
+        for record in candidates.decodes:
+            num_requests = record.backlog.num_decodes + record.backlog.num_foreign
+            if num_requests >= record.batch.num_slots:
+                fills[record] = num_requests / record.batch.num_slots
+            else:
+                has_free_slot = True
+    if not fills:
+        return []
+    max_fill = 0.0 if has_free_slot else min(fills.values()) + _FILL_TOLERANCE
+    narrowed = []
+    for candidates in classes:
+        decodes = tuple(each for each in candidates.decodes if fills.get(each, 0.0) <= max_fill)
+        if decodes:
+            narrowed.append(replace(candidates, decodes=decodes))
+    return narrowed
+
+
+def _find_usable(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
     if len(failures.decodes) >= _MAX_FAILURES:
         return
     if demand.only:

@@ -118,6 +118,7 @@ class Flight:
             now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
             self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)
+            self._note_prefilled(now)
             plan = self.prediction.plan
             num_tokens = prompt_tokens or self.num_tokens
             if prompt_tokens:
@@ -172,6 +173,7 @@ class Flight:
             self.prefill_done(now)
         if self._note(Progress.FIRST_TOKEN, now):
             self.on_report("first_token")
+            self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
             stream = self._stream
             stream.start = now
             stream.is_awaited = False
@@ -186,10 +188,18 @@ class Flight:
         self.on_report("finish", output_tokens)
         for transfer in filter(None, (self._fetch, self._transfer)):
             self._network.close(transfer)
+        if output_tokens > 0:
+            self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, output_tokens)
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
+
+    def _note_prefilled(self, now: float) -> None:
+        dispatched_at = self.times[Progress.DISPATCHED]
+        self.prefill.batch.note_served(dispatched_at, now)
+        if not self.is_mirrored:  # Other routers report in batches, which distorts short times.
+            self._profile.min_prefill_latency = min(self._profile.min_prefill_latency, now - dispatched_at)
 
     def _add_decode(self, count: int) -> None:
         self._add_load(self.decode, count)

@@ -76,6 +76,7 @@ class Peers:
 
     def _apply(self) -> None:
         statuses = self._read()
+        self._controller.num_routers = 1 + len(statuses)
         self._registry.ledger.foreign = [each for status in statuses.values() for each in status.avoided]
         if any(router_id < self._shared.router_id for router_id in statuses):
             self.is_oldest = False

@@ -18,12 +18,14 @@ from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
+from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.router.scheduling.ranks import RankLoads
 from kvferry.types import Role
 
@@ -80,6 +82,7 @@ class ProxyMonitor:
         self.hit_tokens = self.num_computed = 0
         self.has_prefix_cache = True
         self.has_states = False
+        self.priority_rule = PriorityRule()
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
         self.weights: object = None
@@ -195,6 +198,10 @@ class ProxyMonitor:
             record.num_ranks = len(self.rank_loads)
             record.backlog.used_tokens = self.cache.usage * capacity_tokens
         cluster.scheduler.report_engine_load(name, sum(num_requests), cluster.clock.now(), capacity_tokens)
+
+    def _report_batch(self, report: BatchReport) -> None:
+        if record := self._cluster.registry.records.get(self.client.name):
+            record.batch.update(report, self._cluster.clock.now())
 
     def _update(self, **changes: Any) -> None:
         if any(getattr(self.instance, name) != value for name, value in changes.items()):

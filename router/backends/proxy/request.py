@@ -133,6 +133,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._prefixes: list[tuple[int, float]] = []
         self._conversation: Conversation | None = None
         self._prompt_size: tuple[int, int] | None = None
+        self.run.permit.priority = self._read_priority()
 
     @property
     def is_resumed(self) -> bool:
@@ -190,6 +191,13 @@ class ProxyRequest(ABC, Generic[B]):
         if counts := self.recording.count_tokens():
             self.run.prompt_tokens = counts.num_prompt_tokens
             self.run.completion_tokens = counts.num_output_tokens
+
+    def _read_priority(self) -> int:
+        backend = self._backend
+        for name in backend.cluster.registry.list_ready(self._model, backend.engine, side=1):
+            if monitor := backend.monitors.get(name):
+                return monitor.priority_rule.rank(self.call.headers, self.call.body)
+        return 0
 
     def _create_recording(self, pair: Pair) -> Recording:
         """Choose how to record the request for a failover: by trail if its instance has kvferry's plug-in, otherwise by text."""

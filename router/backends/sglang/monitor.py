@@ -23,11 +23,13 @@ from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedErr
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
+from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -70,6 +72,7 @@ class Monitor(ProxyMonitor):
         self._settings: list[tuple[str, str]] = []
         self._model = ""
         self._load_timestamp = 0.0
+        self._num_prefilled = 0
         self._alive_at = cluster.clock.now()
         self._checked_at = -math.inf
         self._is_hung = False
@@ -188,6 +191,11 @@ class Monitor(ProxyMonitor):
         self.reports_hits = bool(info.get("enable_cache_report"))
         self.has_states = bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")
+        self.priority_rule = PriorityRule(
+            header="x-override-priority",
+            is_low_first=bool(info.get("schedule_low_priority_values_first")),
+            default=info.get("default_priority_value"),
+        )
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._publishers = self._list_publishers(info)
@@ -227,6 +235,25 @@ class Monitor(ProxyMonitor):
         counts = [count for _, count in by_rank]
         has_all_ranks = all(rank == index for index, (rank, _) in enumerate(by_rank))
         self._report_load(counts if has_all_ranks else [sum(counts)], capacity)
+        self._read_batch(loads, has_run=has_run and not is_paused)
+
+    def _read_batch(self, loads: list[dict[str, Any]], *, has_run: bool) -> None:
+        """Report the batch. SGLang counts a request that is receiving its KV as waiting, although it already has its room."""
+        num_running = sum(each["num_running_reqs"] for each in loads)
+        num_waiting = sum(each.get("num_waiting_reqs", 0) for each in loads)
+        num_receiving = sum((each.get("disaggregation") or {}).get("decode_transfer_queue_reqs", 0) for each in loads)
+        num_prefilled = sum(each.get("total_prefill_uncached_tokens", 0) for each in loads)
+        max_per_rank = max((each.get("max_running_requests") or 0 for each in loads), default=0)
+        report = BatchReport(
+            num_running + num_receiving,
+            max_size=max_per_rank * self.num_ranks or math.inf,
+            has_queue=num_waiting > 0,
+            is_full=num_waiting > num_receiving,
+            has_worked=has_run and (num_running > 0 or num_prefilled != self._num_prefilled),
+            usage=self.cache.usage,
+        )
+        self._num_prefilled = num_prefilled
+        self._report_batch(report)
 
     async def _read_totals(self, loads: list[dict[str, Any]]) -> None:
         cache = self.cache

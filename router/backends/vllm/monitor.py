@@ -20,6 +20,7 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
+from kvferry.common.protocol.batch_size import BATCH_SIZE_HEADER, parse_batch_size
 from kvferry.common.protocol.trails import Feature
 from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
@@ -35,6 +36,7 @@ from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -47,6 +49,10 @@ _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
 _MAX_CONNECTORS = 16
+# A request that has its KV and waits for a slot is reported like one whose hand-off is in progress. So a batch also counts as
+# full if more requests wait than hand-offs explain: this many, plus a fraction of the running ones.
+_MAX_LOADING = 2
+_MAX_LOADING_FRACTION = 0.25
 # A metric that is read here must also be listed in scraping.py.
 _ABORTED = re.compile(rb'\nvllm:request_success_total\{.*\bfinished_reason="abort".*\} ([\d.e+]+)')
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
@@ -59,6 +65,7 @@ _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
 _COUNTED_RANKS = re.compile(rb'\nvllm:request_success_total\{engine="(\d{1,9})",finished_reason="stop"')
 _REQUESTS = re.compile(rb'\nvllm:num_requests_(?:running|waiting)\{(?:.*\bengine="(\d{1,9})")?.*\} (\d{1,9})')
+_RUNNING = re.compile(rb"\nvllm:num_requests_running\{.*\} (\d{1,9})")
 _HAS_QUEUE = re.compile(rb'\nvllm:num_requests_waiting_by_reason\{.*\breason="capacity".*\} [1-9]')
 _CACHE_CONFIG = re.compile(rb"\nvllm:cache_config_info\{(.*)\}")
 _LABEL = re.compile(rb'(\w+)="([^"]*)"')
@@ -96,6 +103,7 @@ class Monitor(ProxyMonitor):
         self._is_paused = False
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
+        self._max_batch_per_rank = math.inf
         self._progress: list[bytes] = []
         self._weight_reports = WeightReports()
 
@@ -199,6 +207,7 @@ class Monitor(ProxyMonitor):
             async with running_timeout(_CHECK_SECONDS):
                 health, headers, _ = await self.client.fetch_with_headers("/health")
                 self._read_features(headers)
+                self._max_batch_per_rank = parse_batch_size(headers.get(BATCH_SIZE_HEADER, ""))
                 await self._read_weights(headers, fleet)
                 if self._take_listing_turn() or health >= 300:
                     await self._check_models(health)
@@ -349,7 +358,9 @@ class Monitor(ProxyMonitor):
         self._follow_events(endpoints)
 
     def _read_metrics(self, text: bytes) -> None:
-        if (progress := _PROGRESS.findall(text)) != self._progress:
+        progress = _PROGRESS.findall(text)
+        has_stepped = progress != self._progress
+        if has_stepped:
             self._progress = progress
             self._note_progress(self._scraped_at)
         self._read_aborts(text)
@@ -373,10 +384,25 @@ class Monitor(ProxyMonitor):
             loads[int(rank or 0)] += int(num_requests)
         self.dp_ranks = sorted(loads)
         self._report_load([loads[rank] for rank in self.dp_ranks], capacity)
+        self._read_batch(text, loads.total(), has_stepped=has_stepped)
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         self._update_setting("block_size", block_size[1].decode() if handoffs and block_size else "")
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
         self.handoffs.set_totals(received, lost)
+
+    def _read_batch(self, metrics: bytes, num_requests: int, *, has_stepped: bool) -> None:
+        num_running = sum(map(int, _RUNNING.findall(metrics)))
+        num_waiting = num_requests - num_running
+        has_long_queue = num_waiting > _MAX_LOADING + _MAX_LOADING_FRACTION * num_running
+        report = BatchReport(
+            num_running,
+            max_size=self._max_batch_per_rank * len(self.dp_ranks) if self.dp_ranks else math.inf,
+            has_queue=num_waiting > 0,
+            is_full=has_long_queue or _HAS_QUEUE.search(metrics) is not None,
+            has_worked=has_stepped and num_running > 0,  # A canary alone also causes a step.
+            usage=self.cache.usage,
+        )
+        self._report_batch(report)
 
     def _read_totals(self, metrics: bytes) -> None:
         cache = self.cache

@@ -36,6 +36,7 @@ class Profile:
         decode_reuse: The same for a decode instance, as the size of a hand-off shows.
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
+        min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
     """
 
     def __init__(self) -> None:
@@ -53,6 +54,7 @@ class Profile:
         self.output_steps = Samples()
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
+        self.min_prefill_latency = math.inf
 
 
 @dataclass(slots=True)

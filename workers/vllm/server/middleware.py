@@ -12,6 +12,7 @@ from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.resume.middleware import Adapter, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.timing import TokenizeTimer
+from kvferry.workers.vllm.compat.batch_size import add_batch_size
 from kvferry.workers.vllm.compat.discarding import skip_discarded_output
 from kvferry.workers.vllm.compat.liveness import add_liveness
 from kvferry.workers.vllm.compat.resume import list_connectors
@@ -50,6 +51,7 @@ class ServerMiddleware:
         if client is not None:
             app = add_liveness(TokenizeTimer(app, client, "generate"), client, servers)
             app = add_weight_status(app, client)
+            app = add_batch_size(app, client)
         resume = ResumeMiddleware(app, self._adapter, servers)
         if client is None:
             return resume

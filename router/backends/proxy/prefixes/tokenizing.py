@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -26,6 +27,8 @@ _MAX_EXTRA_SECONDS = 10.0
 _MIN_KNOWN_BYTES = 16 << 10
 _MAX_BYTES = 8 << 20
 _MAX_TOKENS = 1 << 21
+# The lookups of a whole burst would delay the requests that an API server is already serving.
+_MAX_LOOKUPS_PER_INSTANCE = 32
 
 
 class NotTokenizedError(Exception):
@@ -38,6 +41,7 @@ class Tokenizer:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._known = KnownPrompts()
+        self._num_lookups = Counter[Client]()
 
     async def tokenize(
         self,
@@ -70,6 +74,9 @@ class Tokenizer:
             raise NotTokenizedError("unsupported")
         if (size := len(splice(body))) > _MAX_BYTES:
             raise NotTokenizedError("too_long")
+        if self._num_lookups[client] >= _MAX_LOOKUPS_PER_INSTANCE:
+            raise NotTokenizedError("busy")
+        self._num_lookups[client] += 1
         try:
             async with running_timeout(seconds + min(size * _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS)):
                 if HAS_CORE and size >= _MIN_KNOWN_BYTES and not is_truncated:
@@ -79,6 +86,10 @@ class Tokenizer:
             raise NotTokenizedError("timeout") from None
         except PeerUnavailableError:
             raise NotTokenizedError("unavailable") from None
+        finally:
+            self._num_lookups[client] -= 1
+            if not self._num_lookups[client]:
+                del self._num_lookups[client]
 
     def recall(self, body: Mapping[str, Any], path: str) -> NextTurn | None:
         """Return what is known of a prompt without asking an instance, if it is the next turn of a long conversation."""

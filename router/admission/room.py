@@ -1,0 +1,54 @@
+"""Decides whether an instance has room for another request. Pure.
+
+Engines know no tenants, so a request that would only wait there waits in the router's fair queue instead. With *headroom*,
+an instance counts as full a little earlier, so that a request of another tenant can start at once. That costs throughput:
+a sixteenth of the decode batch, and smaller prefill batches of short prompts.
+"""
+
+from __future__ import annotations
+
+import math
+
+from kvferry.router.fleet.records import Record
+from kvferry.router.scheduling.estimates.engines import Profile
+
+# Each rank always gets this many prefills, so that a wrong prediction cannot leave it idle.
+_MIN_LOAD = 2
+# With headroom, the backlog is this many times the latency of the fastest prefill. One batch waits while another runs, so
+# with a factor of 2 or less, each batch would shrink to a single request.
+_HEADROOM_LATENCIES = 3
+_MAX_HEADROOM_BACKLOG_SECONDS = 0.5
+_RESERVED_FRACTION = 1 / 16
+# What a request takes from its admission to its decode instance's batch, besides the prefill.
+_DISPATCH_SECONDS = 0.03
+
+
+def has_prefill_room(record: Record, profile: Profile, max_seconds: float, now: float, *, leaves_headroom: bool) -> bool:
+    """Return whether an instance has less than ``max_seconds`` of prefill ahead of it."""
+    if leaves_headroom:
+        max_seconds = min(max_seconds, _HEADROOM_LATENCIES * profile.min_prefill_latency, _MAX_HEADROOM_BACKLOG_SECONDS)
+    return record.load < _MIN_LOAD * record.num_ranks or record.backlog.busy_until - now < max_seconds
+
+
+def has_decode_room(record: Record, profile: Profile, num_routers: int, *, leaves_headroom: bool) -> bool:
+    """Return whether an instance is likely to have a free slot when a request that starts now has its KV."""
+    num_slots = record.batch.num_slots
+    if num_slots == math.inf:
+        return True
+    backlog = record.backlog
+    num_arriving = _count_arriving(num_slots, profile)
+    if leaves_headroom:
+        num_reserved = math.ceil(num_slots * _RESERVED_FRACTION)
+        limit = max(1, int(num_slots + num_arriving) - num_reserved)
+    else:
+        limit = round(num_slots + 2 * num_arriving)
+    # A router sees the end of its own requests first, and would keep all slots. So the others may always take their part.
+    num_own = backlog.num_decodes - backlog.num_mirrored_decodes
+    return backlog.num_decodes + backlog.num_foreign < limit or num_own < limit / max(2, num_routers)
+
+
+def _count_arriving(num_slots: float, profile: Profile) -> float:
+    """Return how many requests must be in prefill to keep a batch full, by Little's law."""
+    step_seconds = profile.step.predict(1.0, num_slots, num_slots * profile.prompt_tokens.value)
+    decode_seconds = max(step_seconds * profile.output_tokens.value, _DISPATCH_SECONDS)
+    return num_slots * (profile.prefill_seconds.value + _DISPATCH_SECONDS) / decode_seconds

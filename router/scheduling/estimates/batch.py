@@ -1,0 +1,92 @@
+"""How many requests an engine runs at once, and whether those that wait for it are getting anywhere. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+# An engine with free slots also queues requests briefly, such as behind a long prefill. Its KV cache is the cause only if at
+# least this fraction is in use.
+_MIN_FULL_USAGE = 0.7
+# Each report without a queue raises a measured limit, at first by this fraction and then by twice the previous step.
+_FIRST_GROWTH = 1 / 64
+_MAX_GROWTH = 8.0
+# A smaller batch grows by as many requests as one of this size.
+_MIN_GROWTH_BASE = 16
+
+
+class BatchReport(NamedTuple):
+    """What an engine reports about its batch.
+
+    Attributes:
+        max_size: Its limit on running requests, or infinity if it announces none.
+        has_queue: Requests are waiting, for whatever reason.
+        is_full: Some of them wait for room.
+        has_worked: It has computed tokens for requests since its previous report.
+        usage: The fraction of its KV cache that is in use.
+    """
+
+    num_running: int
+    max_size: float = math.inf
+    has_queue: bool = False
+    is_full: bool = False
+    has_worked: bool = False
+    usage: float = 0.0
+
+
+@dataclass(slots=True)
+class Batch:
+    """The batch of one instance, summed over its data-parallel ranks.
+
+    Attributes:
+        num_slots: The number of requests that it can run at once, or infinity if no limit is known.
+        worked_at: When it was last seen to work on a request.
+        queued_at: When it last reported waiting requests.
+        served_until: The latest time of dispatch among the requests that it has served.
+    """
+
+    num_slots: float = math.inf
+    worked_at: float = -math.inf
+    queued_at: float = -math.inf
+    served_until: float = -math.inf
+    _measured_size: float = math.inf
+    _usage_when_full: float = 0.0
+    _growth: float = _FIRST_GROWTH
+
+    def update(self, report: BatchReport, now: float) -> None:
+        """Apply a report of the engine.
+
+        How many requests fit into the cache depends on their lengths, so a measured limit fades unless a queue confirms it.
+        """
+        if report.has_worked:
+            self.worked_at = now
+        if report.has_queue:
+            self.queued_at = now
+        may_have_lower_limit = report.max_size == math.inf or report.usage >= _MIN_FULL_USAGE
+        if report.is_full and report.num_running and may_have_lower_limit:
+            self._measured_size = report.num_running
+            self._usage_when_full = report.usage
+            self._growth = _FIRST_GROWTH
+        elif report.usage < self._usage_when_full / 2 or self._growth > _MAX_GROWTH:
+            self._measured_size = math.inf
+        else:
+            self._measured_size += self._growth * max(self._measured_size, _MIN_GROWTH_BASE)
+            self._growth *= 2
+        self.num_slots = min(report.max_size, self._measured_size)
+
+    def note_served(self, dispatched_at: float, served_at: float) -> None:
+        """Report that the instance has produced output for a request."""
+        self.served_until = max(self.served_until, dispatched_at)
+        self.worked_at = max(self.worked_at, served_at)
+
+    def find_progress(self, dispatched_at: float, partner: Batch) -> float:
+        """Return when a request that gets no output from the instance last had a reason to keep waiting.
+
+        Any work counts until the instance has served this request or a later one. From then on, the request is lost unless
+        the engine has a queue. That queue may in turn wait for ``partner``, the other instance of the hand-off.
+        """
+        queue_moved_at = min(self.queued_at, max(self.worked_at, partner.worked_at))
+        if self.served_until >= dispatched_at:
+            return queue_moved_at
+        return max(self.worked_at, queue_moved_at)
