@@ -61,6 +61,7 @@ class WorkerInfo:
         engine_id: Set to share a store pool with other workers. Those with equal values also share their holds. Not announced.
         shards: The formats in which each rank stored its part of these blocks while it had a pool of its own. Not announced.
         pool_order: The axis order that the worker prefers for a store pool's memory. If set, it accepts any. Not announced.
+        kv_settings: The engine's settings that shape its KV, each as ``FLAG=VALUE``. They only explain a mismatch.
     """
 
     role: Role
@@ -74,6 +75,7 @@ class WorkerInfo:
     engine_id: str = field(default="", compare=False)
     shards: tuple[ShardFormat, ...] = field(default=(), compare=False)
     pool_order: tuple[Axis, ...] = field(default=(), compare=False)
+    kv_settings: tuple[str, ...] = ()
 
     @property
     def gives_blocks(self) -> bool:

@@ -282,6 +282,7 @@ class WorkerInfo(_message.Message):
     LAYOUT_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     PCI_ADDRESS_FIELD_NUMBER: _builtins.int
+    KV_SETTINGS_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     target: _builtins.str
     model: _builtins.str
@@ -293,6 +294,10 @@ class WorkerInfo(_message.Message):
     def layout(self) -> Global___Layout: ...
     @_builtins.property
     def fingerprint(self) -> Global___Fingerprint: ...
+    @_builtins.property
+    def kv_settings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The engine's settings that shape its KV, each as FLAG=VALUE. They explain a mismatch, and never cause one."""
+
     def __init__(
         self,
         *,
@@ -304,10 +309,11 @@ class WorkerInfo(_message.Message):
         layout: Global___Layout | None = ...,
         fingerprint: Global___Fingerprint | None = ...,
         pci_address: _builtins.str = ...,
+        kv_settings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "fingerprint", b"fingerprint", "layout", b"layout", "model", b"model", "model_dir", b"model_dir", "pci_address", b"pci_address", "role", b"role", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "fingerprint", b"fingerprint", "kv_settings", b"kv_settings", "layout", b"layout", "model", b"model", "model_dir", b"model_dir", "pci_address", b"pci_address", "role", b"role", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
+from kvferry.common.protocol.formats import DRAFTER_HINT, find_handoff_differences, suggest_fix
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
@@ -242,6 +242,8 @@ def require_compatible(ours: Layout, theirs: Layout, peer: str) -> None:
     mismatches = differences(ours, theirs)
     if mismatches:
         also = "" if ours.tp_size == theirs.tp_size else " Some KV formats also need the same --tensor-parallel-size."
+        if ours.total_layers != theirs.total_layers:
+            also += f" {DRAFTER_HINT}"
         raise LayoutMismatchError(
             "KV layouts do not match",
             where=Where(stage=Stage.CONNECT, peer=peer),

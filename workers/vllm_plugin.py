@@ -20,6 +20,10 @@ def register() -> None:
 
     open_journal()
     guard_launchers()
+    if any("kvferry" in word.lower() or word.startswith("--config") for word in sys.argv[1:]):
+        from kvferry.workers.vllm.compat.server import publish_api_server
+
+        publish_api_server(sys.argv)
     with suppress(ValueError):  # The connector may already be registered, because vLLM can load a plugin more than once.
         KVConnectorFactory.register_connector("KvferryConnector", "kvferry.workers.vllm.connector", "KvferryConnector")
     # A Dynamo worker imports its table of protocols before it creates the engine's arguments, which is when vLLM loads plugins.

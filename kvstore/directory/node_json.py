@@ -89,11 +89,15 @@ def _encode_worker(worker: WorkerInfo) -> dict[str, Any]:
         "context": worker.context,
         "layout": worker.layout.to_json(),
         "fingerprint": worker.fingerprint.to_json(),
+        **({"kv_settings": worker.kv_settings} if worker.kv_settings else {}),
     }
 
 
 def _decode_worker(raw: Any) -> WorkerInfo:
     _require_shape(raw, _WORKER)
+    settings = raw.get("kv_settings", [])
+    if not isinstance(settings, list) or not all(isinstance(each, str) for each in settings):
+        raise ValueError("kv_settings is not a list of strings")
     return WorkerInfo(
         role=Role(raw["role"]),
         target=raw["target"],
@@ -102,6 +106,7 @@ def _decode_worker(raw: Any) -> WorkerInfo:
         context=raw["context"],
         layout=_parse_layout(raw["layout"]),
         fingerprint=_parse_fingerprint(raw["fingerprint"]),
+        kv_settings=tuple(settings),
     )
 
 

@@ -16,7 +16,7 @@ from kvferry.router.admin.health import Health, describe_rejected_key, describe_
 from kvferry.router.admin.views import is_whole
 from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.cluster import Cluster
-from kvferry.router.fleet.coverage import list_gaps
+from kvferry.router.fleet.coverage import assess_models
 from kvferry.router.fleet.registry import Registry
 from kvferry.types import is_probe
 
@@ -81,19 +81,24 @@ def describe_cluster(
     """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
     registry = cluster.registry
     instances = describe_instances(members, health, with_gone=True, described=described)
+    loading = cluster.loading
+    models = assess_models(registry)
     links = _describe_links(registry, members)
     problems = [
         (get_severity(each.state), each.name, describe_state(each.name, each.state, each.cause))
         for each in instances
-        if each.state != "ready"
+        if each.state != "ready" and not (each.name in loading.names and each.state in ("not_ready", "no_engine"))
     ]
     rejecting = (each for each in registry.records.values() if each.rejects_key)
     problems += [("error", each.instance.label, describe_rejected_key(each)) for each in rejecting]
     if cluster.directory_error:
         problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
-    if not registry.is_ready() and not registry.is_directory_only():
+    is_first_start = bool(loading.names) and not any(map(loading.was_paired, models))
+    if not (registry.is_ready() or registry.is_directory_only() or is_first_start):
         problems.append(("error", "", "No instances are ready to serve requests."))
-    problems += [("error", "", f"{gap[0].upper()}{gap[1:]}.") for gap in list_gaps(registry)]
+    for model, coverage in models.items():
+        if (gap := coverage.why) and not loading.is_awaited(model):
+            problems.append(("error", "", f"{gap[0].upper()}{gap[1:]}."))
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]

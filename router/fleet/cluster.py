@@ -39,6 +39,7 @@ from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
+from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
 from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.links.health import LinkHealth
@@ -87,6 +88,7 @@ class Cluster:
     ) -> None:
         self.registry = Registry()
         self.scheduler = Scheduler(self.registry, policy)
+        self.loading = Loading(self.registry)
         self.rank_history = RankHistory()
         self.evidence = Evidence(self.registry, clock)
         self.directory = directory
@@ -128,6 +130,7 @@ class Cluster:
                 self._start_probes(backend, tasks)
                 await asyncio.sleep(_POLL_SECONDS)
                 self._log_mismatches()
+                self._follow_loading()
                 self._log_gaps()
 
     def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
@@ -154,6 +157,7 @@ class Cluster:
         self._listed_at = self.clock.now()
         instances = backend.discover(registry.nodes())
         registry.set_instances(instances, self.clock.now())
+        self._follow_loading()
         self.suspensions.apply(self.clock.now())
         if instances:  # A restarted directory is empty at first.
             self.scheduler.prune()
@@ -354,15 +358,24 @@ class Cluster:
             result = InternalError("the probe failed", why=redact(repr(error)), hint="Please report this.")
         if self.registry.record_probe(pair, result, self.clock.now()):
             kind = "instance" if pair.is_aggregated else "pair"
-            if isinstance(result, KvferryError):
+            record = self.registry.records.get(pair.decode.name)
+            if isinstance(result, KvferryError) and record and self.loading.is_loading(record, self.clock.now()):
+                log.info("waiting for an instance to load: %s", shown(instance=pair, check=result.why or result.what))
+            elif isinstance(result, KvferryError):
                 log.warning("%s is not ready: %s", kind, shown(**{kind: pair}, error=result))
             else:
+                self.loading.note_ready(pair.decode)
                 log.info(
                     "%s is ready: %s",
                     kind,
                     shown(**{kind: pair}, path=result and result.path.value, bytes=result and result.bytes),
                 )
                 self._notify()
+
+    def _follow_loading(self) -> None:
+        for record in self.loading.update(self.clock.now()):
+            fields = shown(instance=record.instance.name, seconds=MAX_LOADING_SECONDS)
+            log.warning("instance has never responded; check its URL and its log: %s", fields)
 
     def _log_mismatches(self) -> None:
         current = {entry.error.why: entry.error for entry in self.registry.incompatible()}
@@ -374,6 +387,7 @@ class Cluster:
         """Log when a model's requests cannot be disaggregated, and when they can again."""
         now = self.clock.now()
         models = assess_models(self.registry)
+        self.loading.note_coverage({model for model, each in models.items() if not each.why}, set(models))
         for model, (_, since) in self._gaps.items():
             if since == math.inf and model in models and not models[model].why:
                 log.info("requests are disaggregated again: %s", shown(model=model))
@@ -382,7 +396,11 @@ class Cluster:
         for model, each in models.items():
             if each.why:
                 since = before[model][1] if model in before and before[model][0] == each.why else now
-                if now - since >= _MIN_LOGGED_GAP_SECONDS:
+                # An engine that starts its own sidecar is unknown until it has loaded its weights.
+                may_be_loading = not self.loading.was_paired(model) and not (each.num_prefill and each.num_decode)
+                if may_be_loading and since == now:
+                    log.info("%s", each.why)
+                if now - since >= (MAX_LOADING_SECONDS if may_be_loading else _MIN_LOGGED_GAP_SECONDS):
                     log.warning("%s", each.why)
                     since = math.inf
                 self._gaps[model] = each.why, since

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, replace
 
-from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
+from kvferry.common.protocol.formats import DRAFTER_HINT, find_causes, find_handoff_differences, suggest_fix
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.layout import FieldDifference, Layout, differences, render_differences
@@ -30,6 +30,7 @@ class KvFormat:
     layout: Layout | None = None
     settings: tuple[tuple[str, str], ...] = ()
     engine: str = REFERENCE
+    kv_settings: tuple[str, ...] = ()
 
     def find_mismatch(self, other: KvFormat, what: str = "") -> KvferryError | None:
         """Return an error that starts with ``what`` and lists the differences, or None if a hand-off can work."""
@@ -37,7 +38,8 @@ class KvFormat:
             return None
         if self.fingerprint and other.fingerprint and (found := find_handoff_differences(self.fingerprint, other.fingerprint)):
             hint = "Give both the same model files, weight updates and weight version."
-            return FingerprintMismatchError(what, why=render_differences(found), hint=suggest_fix(found, hint))
+            why, hint = self._explain(other, found, suggest_fix(found, hint))
+            return FingerprintMismatchError(what, why=why, hint=hint)
         found = differences(self.layout, other.layout) if self.layout and other.layout else []
         theirs = dict(other.settings)
         # The fingerprints show whether the block sizes must match.
@@ -48,7 +50,18 @@ class KvFormat:
             return None
         is_lagging = all(each.field == "weight_version" for each in found)
         hint = "Give both the same weight update." if is_lagging else "Start both with the same settings."
-        return LayoutMismatchError(what, why=render_differences(found), hint=hint)
+        if self.engine != REFERENCE and found[0].field == "layers":  # Only a drafter adds layers to the same model.
+            hint = DRAFTER_HINT
+        why, hint = self._explain(other, found, hint)
+        return LayoutMismatchError(what, why=why, hint=hint)
+
+    def _explain(self, other: KvFormat, found: list[FieldDifference], hint: str) -> tuple[str, str]:
+        """Return the reason and the hint for a mismatch. They lead with the flags that differ, if both engines announce them."""
+        causes = find_causes(found, self.kv_settings, other.kv_settings)
+        if not causes:
+            return render_differences(found), hint
+        flags = " and ".join(each.field for each in causes)
+        return f"{render_differences(causes)} ({render_differences(found)})", f"Start both with the same {flags}."
 
 
 @dataclass(frozen=True, slots=True)

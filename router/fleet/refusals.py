@@ -1,4 +1,4 @@
-"""Describes the sidecars that have refused their engines. Such an engine is usually not registered as an instance. Pure."""
+"""Describes the sidecars whose engines are not registered as instances, because they were refused or have no URL. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,18 @@ def describe_refusal(node: NodeInfo) -> str:
     return f"the sidecar {node.address.node} refused its engine: {redact(node.attach_error)}"
 
 
+def describe_missing_url(node: NodeInfo) -> str:
+    name = node.address.node
+    return f"the sidecar {name} announces no URL for its engine, so set its engine_url (--engine-url) to route requests there"
+
+
 def explain_with_refusal(nodes: Iterable[NodeInfo], why: str = "") -> str:
-    """Return ``why``, followed by the reason of the first sidecar that has refused its engine, if any has."""
-    refusal = next((describe_refusal(node) for node in nodes if node.attach_error), "")
+    """Return ``why``, followed by the reason of the first sidecar that has refused its engine, or else has no URL for it."""
+    refusal = ""
+    for node in nodes:
+        if node.attach_error:
+            refusal = describe_refusal(node)
+            break
+        if not refusal and node.engine and not node.engine.url:
+            refusal = describe_missing_url(node)
     return f"{why.removesuffix('.')}; {refusal}" if why and refusal else why or refusal

@@ -68,6 +68,7 @@ class Engine:
         model: The model name that requests use. It defaults to the model name in the KV cache's fingerprint.
         count_requests: Returns the number of unfinished requests, so that a drain can wait for them. It runs on the kvferry
             client's thread.
+        kv_settings: Its settings that shape its KV, each as ``FLAG=VALUE``, with which routers explain a mismatch.
     """
 
     kind: str = "client"
@@ -76,6 +77,7 @@ class Engine:
     model_dir: str = ""
     context: int = 0
     count_requests: Callable[[], int] = lambda: 0
+    kv_settings: tuple[str, ...] = ()
 
 
 class _SidecarStart:
@@ -277,7 +279,7 @@ class BaseClient:
         worker = WorkerInfo(
             engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
         )
-        worker = replace(worker, pci_address=find_pci_address(pages[0]))
+        worker = replace(worker, pci_address=find_pci_address(pages[0]), kv_settings=engine.kv_settings)
         # The sidecar refuses two clients with the same TP and DP ranks, but several replicas of a model on one host have the same
         # TP ranks. So derive the replica's index from local_rank, which is unique on the sidecar, and register that index as the
         # DP rank.

@@ -23,7 +23,7 @@ __all__ = ["ApiServer", "EngineFacts", "complete_options"]
 
 log = logging.getLogger(__name__)
 
-_WILDCARDS = ("", "0.0.0.0", "::")  # noqa: S104
+WILDCARDS = ("", "0.0.0.0", "::")  # noqa: S104
 
 
 class ApiServer(NamedTuple):
@@ -92,20 +92,20 @@ def _choose_addresses(config: DaemonConfig, host: str, *, has_listen: bool) -> d
 
     The data plane listens on the same IP address as ``--listen``. If that is a wildcard, ``host`` is advertised to peers.
     """
-    host = "127.0.0.1" if host in _WILDCARDS else host
+    host = "127.0.0.1" if host in WILDCARDS else host
     control = _get_host(config.listen) if has_listen and not config.listen.startswith("unix:") else host
     addresses: dict[str, object] = {"listen": f"{_bracket(host)}:0", "data_listen": f"{_bracket(control)}:0"}
-    if control in _WILDCARDS:
+    if control in WILDCARDS:
         addresses["advertise"] = _bracket(host)
-    if control in _WILDCARDS or _get_host(config.data_listen) in _WILDCARDS:
+    if control in WILDCARDS or _get_host(config.data_listen) in WILDCARDS:
         addresses["data_advertise"] = _bracket(_get_host(config.advertise) or host)
     return addresses
 
 
 def _format_url(server: ApiServer, host: str) -> str:
-    if server.host in _WILDCARDS and not server.has_tls:
+    if server.host in WILDCARDS and not server.has_tls:
         return str(server.port)  # A bare port suffices, because the sidecar completes the URL with its advertised host.
-    host = host if server.host in _WILDCARDS else server.host
+    host = host if server.host in WILDCARDS else server.host
     return f"{'https' if server.has_tls else 'http'}://{_bracket(host)}:{server.port}"
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import difflib
+import json
 import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 
 from kvferry.common.options import Option, grouped_options
+from kvferry.common.values import parse_bool
 from kvferry.config import DaemonConfig
+from kvferry.errors import ConfigError
 
 __all__ = ["format_flags", "format_value", "list_options", "name_settings", "normalize_options", "parse_sidecar_setting"]
 
@@ -35,6 +38,16 @@ def parse_sidecar_setting(value: object) -> dict[str, object] | None:
         if isinstance(each, bool) and not (name in list_options() and list_options()[name].is_switch):
             raise ValueError(f"{name} takes a value, not true or false")
     return options
+
+
+def read_sidecar_variable(environ: Mapping[str, str]) -> dict[str, object] | None:
+    """Parse ``KVFERRY_SIDECAR`` as a ``sidecar`` setting. Raises ConfigError if it is invalid."""
+    text = environ.get("KVFERRY_SIDECAR", "").strip() or "false"
+    try:
+        return parse_sidecar_setting(json.loads(text) if text.startswith("{") else parse_bool(text))
+    except ValueError as error:
+        hint = 'Set it to true, or to options of `kvferry daemon` in JSON, such as {"store_bytes": "8GiB"}.'
+        raise ConfigError("KVFERRY_SIDECAR is invalid", why=str(error), hint=hint) from None
 
 
 def normalize_options(options: Mapping[str, object]) -> dict[str, object]:

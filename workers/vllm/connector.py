@@ -65,7 +65,7 @@ from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.metrics.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
 from kvferry.workers.vllm.resume.core import ResumedRequests
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
-from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.settings import add_variables, settings_of
 from kvferry.workers.vllm.sidecar.managed import find_role, start_sidecar
 from kvferry.workers.vllm.store.vllm_events import to_kv_event
 from kvferry.workers.vllm.topology import Topology, read_topology
@@ -135,7 +135,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._groups = groups
         cache_groups = read_cache_groups(kv_cache_config)
         sibling = find_handoff_sibling(parent)
-        settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
+        settings = settings_of(add_variables(transfer.kv_connector_extra_config, os.environ), topology.num_ranks)
         self._settings = resolve_device_path(
             settings, find_direct_obstacle(vllm_config, topology, cache_groups, settings, sibling)
         )

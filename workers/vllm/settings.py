@@ -20,7 +20,7 @@ from kvferry.common.values import (
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import ConfigError
 from kvferry.types import DevicePath
-from kvferry.workers.session.sidecar_options import parse_sidecar_setting
+from kvferry.workers.session.sidecar_options import parse_sidecar_setting, read_sidecar_variable
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
@@ -142,6 +142,13 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
             hint=f"Remove store_dir and start the sidecar with --store-bytes, or put {_RANK} in the path.",
         )
     return settings
+
+
+def add_variables(extra: Mapping[str, Any], environ: Mapping[str, str]) -> Mapping[str, Any]:
+    """Return ``extra`` with the sidecar of ``KVFERRY_SIDECAR`` and its certificate, unless it chooses a sidecar itself."""
+    if extra.keys() & {"sidecar", "socket_dir", "store_dir"} or (sidecar := read_sidecar_variable(environ)) is None:
+        return extra
+    return {"sidecar": sidecar, "mtls_dir": sidecar.get("mtls_dir") or environ.get("KVFERRY_MTLS_DIR"), **extra}
 
 
 def parse_weight_version(value: object) -> str:

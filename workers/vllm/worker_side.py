@@ -43,6 +43,7 @@ from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
 from kvferry.workers.vllm.first_token.rank import RankTokens
 from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.identity.fingerprint import list_kv_settings
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
@@ -495,4 +496,5 @@ def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: 
         context=model.max_model_len,
         layout=layout,
         fingerprint=fingerprint,
+        kv_settings=list_kv_settings(engine),
     )

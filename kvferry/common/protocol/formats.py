@@ -7,12 +7,16 @@ layouts instead, unless the bytes of a page are arranged in a way that the layou
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 
 from kvferry.keys import Fingerprint, fingerprint_differences
 from kvferry.layout import Axis, FieldDifference, Layout
 
 __all__ = ["find_handoff_differences", "has_token_rows", "order_by_token", "strip_placement", "suggest_fix", "with_token_order"]
+
+NO_DRAFTER = "no draft model"
+DRAFTER_HINT = "A draft model's KV is handed off too, so give both sides the same speculative decoding settings."
 
 _BLOCK_SIZE_FLAG = "--block-size"
 _BLOCK_SIZE = re.compile(r", (\d+) tokens a block")
@@ -26,6 +30,8 @@ _HINTS = {
     "reshard": 'Set "reshard" in kv_connector_extra_config and --block-size alike on both sides.',
     "--tensor-parallel-size": 'Use the same size on both sides, or set "reshard": true in both kv_connector_extra_config.',
     "opaque pages": 'Use the same attention backend, KV layout and state layout on both sides, also with "reshard".',
+    "cache groups ": "Use the same draft model, cache dtypes and, if it is named, TP size on both sides.",
+    "layers in ": "Use the same --speculative-config and --disable-hybrid-kv-cache-manager on both sides.",
 }
 
 
@@ -49,6 +55,15 @@ def _shorten_traits(difference: FieldDifference) -> FieldDifference:
         return FieldDifference("--dtype", ours[0], theirs[0])
     here, there = (", ".join(each for each in one if each not in other) for one, other in ((ours, theirs), (theirs, ours)))
     return FieldDifference("dtype", here or "the default", there or "the default") if here or there else difference
+
+
+def find_causes(found: list[FieldDifference], ours: Sequence[str], theirs: Sequence[str]) -> list[FieldDifference]:
+    """Return the differences between two workers' ``kv_settings`` that may have caused those in ``found``."""
+    if all(each.field in ("model", "revision", "weight_version") for each in found):
+        return []
+    here = dict(each.partition("=")[::2] for each in ours)
+    there = dict(each.partition("=")[::2] for each in theirs)
+    return [FieldDifference(flag, value, there[flag]) for flag, value in here.items() if there.get(flag, value) != value]
 
 
 def suggest_fix(found: list[FieldDifference], default: str) -> str:

@@ -13,6 +13,7 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.runtime_context import get_model, get_parallel, get_server_args, get_serving
 
+from kvferry.common.protocol.formats import NO_DRAFTER
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat import needs
@@ -35,6 +36,22 @@ __all__ = [
 
 def read_model_dtype() -> Any:
     return ModelConfig.from_server_args(get_server_args()).dtype
+
+
+def list_kv_settings(*, has_draft_kv: bool) -> tuple[str, ...]:
+    """Return the flags that change the KV's format but that the fingerprint does not name, each as ``FLAG=VALUE``."""
+    args = get_server_args()
+    drafter = f"{getattr(args, 'speculative_algorithm', None)} drafter" if has_draft_kv else NO_DRAFTER
+    settings = [f"--speculative-algorithm={drafter}"]
+    for name in ("kv_cache_dtype", "speculative_draft_kv_cache_dtype", "mamba_ssm_dtype", "disable_hybrid_swa_memory"):
+        value = getattr(args, name, None) or "the default"
+        settings.append(f"--{name.replace('_', '-')}={value}")
+    return tuple(settings)
+
+
+def is_ray_actor() -> bool:
+    """Return whether Ray has started this scheduler, which then lacks the server's command line."""
+    return bool(getattr(get_server_args(), "use_ray", False))
 
 
 def describe_precision() -> list[str]:

@@ -36,7 +36,14 @@ from kvferry.workers.sglang.compat.disaggregation import (
     observe_transfers,
     run_when_idle,
 )
-from kvferry.workers.sglang.compat.runtime import gather_stages, get_local_rank, get_parallel, get_serving, protect_routed_experts
+from kvferry.workers.sglang.compat.runtime import (
+    gather_stages,
+    get_local_rank,
+    get_parallel,
+    get_serving,
+    list_kv_settings,
+    protect_routed_experts,
+)
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.identity.weights import get_identity
 from kvferry.workers.sglang.request.inputs import Inputs, describe_inputs
@@ -161,6 +168,7 @@ class Manager(BaseKVManager):
                 **ranks,
             )
         self._num_shards = self._groups.num_shards if self._groups else self.spec.heads
+        has_draft_kv = queue.draft_token_to_kv_pool is not None or queue.draft_kv_ring is not None
         engine = Engine(
             "sglang",
             self.role,
@@ -168,6 +176,7 @@ class Manager(BaseKVManager):
             str(self.identity.model_dir),
             scheduler.model_config.context_len,
             self._count_unfinished,
+            kv_settings=list_kv_settings(has_draft_kv=has_draft_kv),
         )
         socket_dir = ensure_sidecar()
         staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from functools import cache
 from pathlib import Path
 
-from kvferry.common.values import parse_bool
-from kvferry.errors import ConfigError
 from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts
-from kvferry.workers.session.sidecar_options import parse_sidecar_setting
+from kvferry.workers.session.sidecar_options import read_sidecar_variable
 from kvferry.workers.sglang.compat import needs
-from kvferry.workers.sglang.compat.runtime import get_host_address, get_local_rank, get_parallel, get_serving, get_socket_dir
+from kvferry.workers.sglang.compat.runtime import (
+    get_host_address,
+    get_local_rank,
+    get_parallel,
+    get_serving,
+    get_socket_dir,
+    is_ray_actor,
+)
 
 __all__ = ["ensure_sidecar"]
 
@@ -26,7 +30,7 @@ def ensure_sidecar() -> str:
 
     Raises ConfigError if that variable is invalid or the sidecar cannot start.
     """
-    if (options := _read_setting()) is None:
+    if (options := read_sidecar_variable(os.environ)) is None:
         return get_socket_dir()
     needs.require(needs.MANAGED_SIDECAR)
     serving = get_serving()
@@ -34,18 +38,9 @@ def ensure_sidecar() -> str:
     given = options.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR")
     socket_dir = Path(str(given)).expanduser() if given else locate_scratch(derive_token(serving.host, serving.port))
     # Infer from the inherited command line whether the server has an HTTP port. Programs that embed the engine, such as Dynamo,
-    # have none.
-    has_http = ("serve" in sys.argv[1:2] or "launch_server" in sys.argv[0]) and not serving.grpc_mode
+    # have none. Ray's actors do not inherit it, but SGLang puts the first of them on the server's host.
+    has_http = ("serve" in sys.argv[1:2] or "launch_server" in sys.argv[0] or is_ray_actor()) and not serving.grpc_mode
     server = ApiServer(serving.host, serving.port, bool(serving.ssl_certfile)) if has_http else None
     facts = EngineFacts(get_host_address(), server=server, suffix=f"n{node_rank}" if node_rank else "")
     ManagedSidecar(options, socket_dir, facts, is_owner=get_local_rank() == 0, is_temporary=not given)
     return str(socket_dir)
-
-
-def _read_setting() -> dict[str, object] | None:
-    text = os.environ.get("KVFERRY_SIDECAR", "").strip() or "false"
-    try:
-        return parse_sidecar_setting(json.loads(text) if text.startswith("{") else parse_bool(text))
-    except ValueError as error:
-        hint = 'Set it to true, or to options of `kvferry daemon` in JSON, such as {"store_bytes": "8GiB"}.'
-        raise ConfigError("KVFERRY_SIDECAR is invalid", why=str(error), hint=hint) from None

@@ -1,26 +1,61 @@
 """Finds the address of vLLM's API server, which is in no configuration that a rank receives.
 
 ``multiprocessing`` gives each child its parent's ``sys.argv``, so a rank has the server's command line unless Ray started it.
+For those ranks, the server puts its address into a variable that vLLM copies to Ray's actors.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import logging
+import os
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 
 from kvferry.workers.hub import repository_of
-from kvferry.workers.session.managed_options import ApiServer
+from kvferry.workers.session.managed_options import WILDCARDS, ApiServer
 
 __all__ = ["find_api_server", "find_served_name"]
 
 _SERVER_MODULE = re.compile(r"vllm/entrypoints/.*api_server")
+_SERVER_VARIABLE = "_KVFERRY_API_SERVER"
+_COPIED_VARIABLES = "VLLM_RAY_EXTRA_ENV_VARS_TO_COPY"
 
 
 def find_api_server(argv: Sequence[str], dp_index: int = 0) -> ApiServer | None:
     """Return the HTTP address at which the command ``argv`` serves the engine ``dp_index``, or None if it serves no HTTP."""
+    flags = _parse_flags(argv)
+    return _locate(flags, dp_index) if flags else None
+
+
+def publish_api_server(argv: Sequence[str]) -> None:
+    """Leave the address in ``argv`` for the ranks that Ray starts, if that command serves HTTP."""
+    if (flags := _parse_flags(argv)) is None:
+        return
+    from vllm.utils.network_utils import get_ip
+
+    os.environ[_SERVER_VARIABLE] = json.dumps({"flags": vars(flags), "hostname": socket.gethostname(), "ip": get_ip()})
+    copied = os.environ.get(_COPIED_VARIABLES, "")
+    if _SERVER_VARIABLE not in copied:
+        os.environ[_COPIED_VARIABLES] = f"{copied},{_SERVER_VARIABLE}".lstrip(",")
+
+
+def find_published_api_server(dp_index: int = 0) -> ApiServer | None:
+    """Return the address from :func:`publish_api_server`, if there is one. Ray may have put this rank on another host."""
+    if _SERVER_VARIABLE not in os.environ:
+        return None
+    published = json.loads(os.environ[_SERVER_VARIABLE])
+    server = _locate(argparse.Namespace(**published["flags"]), dp_index)
+    if server.host in WILDCARDS and published["hostname"] != socket.gethostname():
+        return server._replace(host=published["ip"])
+    return server
+
+
+def _parse_flags(argv: Sequence[str]) -> argparse.Namespace | None:
+    """Return the flags that determine the API server's address, or None if the command serves no HTTP over TCP."""
     if "serve" not in argv[1:2] and not (argv and _SERVER_MODULE.search(argv[0])):
         return None
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
@@ -34,12 +69,15 @@ def find_api_server(argv: Sequence[str], dp_index: int = 0) -> ApiServer | None:
     words = [_normalize(word) for word in argv[1:]]
     try:
         if path := parser.parse_known_args(words)[0].config:
-            parser.set_defaults(**_read_config(Path(path)))
+            known = vars(parser.parse_args([]))  # The file's other values may be secrets.
+            parser.set_defaults(**{name: value for name, value in _read_config(Path(path)).items() if name in known})
         flags = parser.parse_known_args(words)[0]
     except (argparse.ArgumentError, OSError):
         return None
-    if flags.headless or flags.grpc or flags.uds:
-        return None
+    return None if flags.headless or flags.grpc or flags.uds else flags
+
+
+def _locate(flags: argparse.Namespace, dp_index: int) -> ApiServer:
     offset = 0
     if flags.data_parallel_multi_port_external_lb:
         first = flags.data_parallel_start_rank

@@ -11,8 +11,10 @@ import hashlib
 import json
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from pathlib import PurePath
 from typing import Any
 
+from kvferry.common.protocol.formats import NO_DRAFTER
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.workers.models import rope_of
@@ -28,6 +30,7 @@ _PLAIN_BACKENDS = frozenset(
     {"CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
     | {"AMX_MLA", "CPU_MLA", "CUTLASS_MLA", "FLASH_ATTN_MLA", "FLASHINFER_MLA", "FLASHMLA", "TRITON_MLA"}
 )
+_DRAFTERS_WITHOUT_KV = ("ngram", "ngram_gpu", "suffix", "medusa", "mlp_speculator")
 
 
 def build_fingerprint(
@@ -79,6 +82,31 @@ def hash_model_settings(base: Fingerprint, engine: Any) -> str:
         if dtype not in (None, "auto", base.dtype):
             traits.append(f"{name} {dtype}")
     return _digest(traits)
+
+
+def list_kv_settings(engine: Any) -> tuple[str, ...]:
+    """Return the flags that change the KV's format but that the fingerprint does not name. They are not stored."""
+    model = engine.model_config
+    settings = {"--speculative-config": _describe_drafter(engine.speculative_config)}
+    settings["--hf-overrides"] = _digest(model.hf_overrides) if model.hf_overrides else "none"
+    if "longrope" in rope_of(model.hf_text_config.to_dict()):
+        settings["--max-model-len"] = str(model.max_model_len)
+    for config, name in (
+        (model, "disable_sliding_window"),
+        (engine.scheduler_config, "disable_hybrid_kv_cache_manager"),
+        (engine.cache_config, "mamba_cache_dtype"),
+        (engine.cache_config, "mamba_ssm_cache_dtype"),
+    ):
+        settings[f"--{name.replace('_', '-')}"] = str(getattr(config, name, None) or False).lower()
+    return tuple(f"{flag}={value}" for flag, value in settings.items())
+
+
+def _describe_drafter(config: Any) -> str:
+    if config is None or config.method in _DRAFTERS_WITHOUT_KV:
+        return NO_DRAFTER
+    # MTP layers are in the target's checkpoint, whose path may differ between hosts.
+    path = "" if config.method == "mtp" else getattr(config, "model", None) or ""
+    return f"{config.method} drafter {PurePath(path).name}".strip()
 
 
 def list_backends(layers: Sequence[Any]) -> list[str]:

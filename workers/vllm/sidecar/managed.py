@@ -16,7 +16,7 @@ from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import EngineFacts
 from kvferry.workers.vllm.compat.runtime import gather_from_ranks, get_host_address
-from kvferry.workers.vllm.compat.server import find_api_server
+from kvferry.workers.vllm.compat.server import find_api_server, find_published_api_server
 from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
@@ -59,7 +59,8 @@ def start_sidecar(
     # load balancing each host has its own API server, so that is the first engine on this host.
     is_first_engine = not (topology.local_dp_index if parallel.data_parallel_hybrid_lb else topology.dp_rank)
     name = "" if is_first_engine and topology.rank == 0 else f"r{topology.server_rank}"
-    facts = EngineFacts(host, role, find_api_server(sys.argv, topology.dp_index), name)
+    server = find_api_server(sys.argv, topology.dp_index) or find_published_api_server(topology.dp_index)
+    facts = EngineFacts(host, role, server, name)
     socket_dir = settings.of_rank(topology.server_rank, topology.dp_index).socket_dir or Path()
     options = {**({"mtls_dir": settings.mtls_dir} if settings.mtls_dir else {}), **(settings.sidecar or {})}
     sidecar = ManagedSidecar(options, socket_dir, facts, is_owner=is_owner, is_temporary=is_temporary)
