@@ -5,6 +5,7 @@ The sidecar checks this before it creates an arena, because exceeding the limit 
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,6 +39,16 @@ def available_memory(root: Path = Path("/")) -> Available:
         if found is not None:
             bounds.append(Available(found, f"the memory cgroup {directory}"))
     return min(bounds, key=lambda bound: bound.size)
+
+
+def read_memory_limits(root: Path = Path("/")) -> tuple[int, int]:
+    """Return the host's memory in bytes, and how much of it the enclosing cgroups allow."""
+    host_bytes = _read_meminfo(root).get("MemTotal", 0)
+    limits = [host_bytes]
+    for directory, maximum, _ in _cgroup_files(root):
+        with contextlib.suppress(OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
+            limits.append(int((directory / maximum).read_text()))
+    return host_bytes, min(limits)
 
 
 def free_huge_pages(root: Path = Path("/")) -> HugePages:

@@ -8,10 +8,11 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common import values
-from kvferry.common.values import name_list, parse_duration, parse_size
+from kvferry.common.values import name_list, parse_duration
 from kvferry.config.choices import Bandwidth, PathPolicy, Quota
 from kvferry.config.common import (
     DEFAULT_SOCKET_DIR,
+    UNSET_LISTEN,
     advertise_option,
     arena_dir_option,
     bandwidth_option,
@@ -21,6 +22,7 @@ from kvferry.config.common import (
     memory_option,
     network_option,
     object_url_option,
+    parse_size_or_auto,
     path_option,
     pool_bytes_option,
     quota_option,
@@ -98,16 +100,23 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each engine rank. 0 disables it. The disk and object tiers and quotas "
-        "then apply to each rank's store.",
-        parse_size,
+        "Size of the KV store (shared prefix cache) for each engine rank. auto divides half of the host's or container's memory "
+        "among its GPUs, and 0 disables the store. The disk and object tiers and quotas apply to each rank's store.",
+        parse_size_or_auto,
+        metavar="SIZE",
     )
     listen: str = network_option(
-        "127.0.0.1:0", "Address of the gRPC control API. Port 0 selects a free port.", values.parse_target
+        UNSET_LISTEN,
+        "Address of the gRPC control API. Port 0 selects a free port. With --mtls-dir, the default host is the address from "
+        "which this host reaches --directory.",
+        values.parse_target,
     )
     advertise: str = advertise_option()
     data_listen: str = network_option(
-        "127.0.0.1:0", "Address on which peers open data connections. Port 0 selects a free port.", values.parse_address
+        UNSET_LISTEN,
+        "Address on which peers open data connections. Port 0 selects a free port. The default follows the hosts of --listen "
+        "and --advertise.",
+        values.parse_address,
     )
     data_advertise: str = network_option(
         "", "Address announced in place of --data-listen. The port defaults to the bound port.", values.parse_advertised

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kvferry.common import values
 from kvferry.common.options import option
-from kvferry.common.values import parse_size, parse_target
+from kvferry.common.values import parse_target
 from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
 from kvferry.config.common import (
     arena_dir_option,
@@ -25,6 +25,7 @@ from kvferry.config.common import (
     model_name_option,
     model_option,
     object_url_option,
+    parse_size_or_auto,
     path_option,
     placement_option,
     pool_bytes_option,
@@ -128,15 +129,19 @@ class UpCommandConfig(_EngineClusterConfig):
 
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires vLLM or SGLang.",
-        parse_size,
+        "Size of the KV store (shared prefix cache) for each prefill rank, or auto. 0 disables it. Requires vLLM or SGLang.",
+        parse_size_or_auto,
+        metavar="SIZE",
     )
     admin_key: str = option(
         "", "Key for admin actions and prompt search.", group="security", secret=True, default_text="generated at start-up"
     )
     admin_listen: str = cluster_option("127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port.", parse_target)
     decode_store_bytes: int = memory_option(
-        0, "Size of the KV store for each decode rank of vLLM, which keeps generated tokens for the next turn.", parse_size
+        0,
+        "Size of the KV store for each decode rank of vLLM, which keeps generated tokens for the next turn.",
+        parse_size_or_auto,
+        metavar="SIZE",
     )
     vllm_args: str = model_option(
         "",

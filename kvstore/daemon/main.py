@@ -21,6 +21,7 @@ from kvferry.common.lifeline import die_with_parent
 from kvferry.common.priority import go_first
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.addresses import complete_addresses
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.sidecar import Sidecar
 
@@ -77,6 +78,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 @contextlib.asynccontextmanager
 async def serve(config: DaemonConfig) -> AsyncIterator[CachePool]:
     """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up."""
+    config = complete_addresses(config)
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
     security.configure(config.mtls_dir, security.PeerRole.SIDECAR)

@@ -32,11 +32,14 @@ from typing import Any, cast
 from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files
 from kvferry.common.protocol.pool_lists import ListPools, PoolList, build_pool_list
+from kvferry.common.values import format_size
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
+from kvferry.config.common import AUTO_SIZE, is_unset
 from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport
+from kvferry.kvstore.auto_sizes import size_disk, size_store
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
@@ -122,6 +125,7 @@ class Sidecar:
         # RPC callers address the store pool of local rank N as ``storeN``. This maps that alias to the pool's real name, because
         # several ranks may share one pool.
         self._shared_stores: dict[str, str] = {}
+        self._auto_store_bytes: dict[str, int] = {}  # By pool.
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
         self._refusals = AttachRefusals(self._announce)
@@ -297,7 +301,7 @@ class Sidecar:
         if self._bucket is not None:
             await self._bucket.wait_for_start()
         quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
-        config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks, quota=quotas)
+        config = replace(self._config, pool_bytes=self._choose_store_bytes(name, num_ranks) * num_ranks, quota=quotas)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
         if is_only and config.disk_dir:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
@@ -312,6 +316,16 @@ class Sidecar:
         if pool.node.arena_bytes < config.pool_bytes:
             log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
         return pool
+
+    def _choose_store_bytes(self, name: str, num_ranks: int) -> int:
+        """Return the memory of each rank in the store pool ``name``."""
+        if self._config.store_bytes != AUTO_SIZE:
+            return self._config.store_bytes
+        if name not in self._pools:
+            size = size_store(num_ranks, self._config.arena_dir)
+            log.info("%s takes %s of memory for each rank: %s", name, format_size(size.nbytes), size.why)
+            self._auto_store_bytes[name] = size.nbytes
+        return self._auto_store_bytes[name]
 
     async def _ensure_pool(
         self,
@@ -359,6 +373,7 @@ class Sidecar:
                 kind = partial(kind, order=self._order)
             if has_tiers:
                 hung = await find_hung(disk_dirs)
+                config = await _choose_disk_bytes(config, disk_dirs, hung)
                 if name != _PRIMARY:
                     await self._ordering.wait_until_loaded()
                 arena = memory.arena.array
@@ -497,6 +512,17 @@ class Sidecar:
 
 def _holds_weights(pool: str) -> bool:
     return pool.startswith(PoolPurpose.WEIGHTS.value)
+
+
+async def _choose_disk_bytes(config: DaemonConfig, disk_dirs: Sequence[Path], hung: Sequence[Path]) -> DaemonConfig:
+    """Return a pool's ``config`` with a number for the size of its disk tier."""
+    follows_store = is_unset(config.disk_bytes) and config.store_bytes == AUTO_SIZE
+    if config.disk_dir is None or not (follows_store or config.disk_bytes == AUTO_SIZE):
+        return config
+    working = [path for path in disk_dirs or [config.disk_dir] if path not in hung]
+    size = await in_own_thread(partial(size_disk, working))
+    log.info("%s takes %s of disk for each rank: %s", config.node, format_size(size.nbytes), size.why)
+    return replace(config, disk_bytes=size.nbytes)
 
 
 def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:

@@ -1,0 +1,81 @@
+"""Stores and disk tiers that size themselves, on modelled hosts."""
+
+import os
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry import Client
+from kvferry.kvstore.auto_sizes import size_disk, size_store
+from tests.workers.conftest import SPEC, Sidecar, random_kv, wait_until
+
+MIB = 1 << 20
+GIB = 1 << 30
+
+
+def make_host(root, total=1024, available=None, num_gpus=8, num_visible=0, limit=None, unit=GIB):
+    files = {"proc/meminfo": f"MemTotal: {total * unit >> 10} kB\nMemAvailable: {(available or total) * unit >> 10} kB"}
+    files |= {f"sys/bus/pci/drivers/nvidia/0000:0{gpu}:00.0": "" for gpu in range(num_gpus)}
+    files |= {f"dev/nvidia{gpu}": "" for gpu in (*range(num_visible), "ctl")}
+    files |= {"proc/self/cgroup": "0::/", "sys/fs/cgroup/memory.max": str(limit * unit) if limit else "max"}
+    files |= {"sys/fs/cgroup/memory.current": "0", "sys/fs/cgroup/memory.stat": ""}
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
+def mount(monkeypatch, total_bytes, free_bytes):
+    sizes = SimpleNamespace(f_bsize=4096, f_frsize=4096, f_blocks=total_bytes // 4096, f_bavail=free_bytes // 4096)
+    monkeypatch.setattr(os, "statvfs", lambda _: sizes)
+
+
+@pytest.mark.parametrize(
+    ("host", "num_ranks", "gibibytes", "why"),
+    [
+        ({}, 8, 64, "1/16 of the host's memory"),
+        ({}, 1, 64, "1/16 of the host's memory"),
+        ({"available": 1024 - 7 * 64}, 1, 64, "1/16 of the host's memory"),  # the last of eight sidecars
+        ({"num_gpus": 2}, 1, 256, "1/4 of the host's memory"),
+        ({"num_gpus": 0}, 1, 64, "1/16 of the host's memory"),
+        ({"available": 64}, 4, 8, "what is left"),
+        ({"limit": 64, "num_visible": 2}, 1, 16, "1/4 of the cgroup's memory limit"),
+        ({"limit": 64}, 1, 4, "1/16 of the cgroup's memory limit"),
+    ],
+)
+def test_rank_gets_the_share_of_its_gpu(tmp_path, host, num_ranks, gibibytes, why):
+    size = size_store(num_ranks, root=make_host(tmp_path, **host))
+    assert size.nbytes == gibibytes * GIB
+    assert why in size.why
+
+
+def test_store_fits_into_a_small_dev_shm(tmp_path, monkeypatch):
+    mount(monkeypatch, 64 * MIB, 64 * MIB)
+    assert size_store(1, tmp_path, make_host(tmp_path, num_visible=1)).nbytes == 32 * MIB
+
+
+@pytest.mark.parametrize(("free", "gibibytes"), [(1600, 100), (40, 10)])
+def test_disk_tier_gets_its_share_of_the_drive(tmp_path, monkeypatch, free, gibibytes):
+    mount(monkeypatch, 1600 * GIB, free * GIB)
+    assert size_disk([tmp_path / "new", tmp_path / "new/rank1"], make_host(tmp_path)).nbytes == gibibytes * GIB
+
+
+def test_sidecar_sizes_both_tiers_and_keeps_its_disk_when_the_drive_has_filled(tmp_path, monkeypatch):
+    root = make_host(tmp_path / "host", total=64, unit=MIB)
+    for size in (size_store, size_disk):
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.sidecar.{size.__name__}", partial(size, root=root))
+    sizes = []
+    for free_bytes in (128 * MIB, 0):
+        mount(monkeypatch, 128 * MIB, free_bytes)
+        sidecar = Sidecar(tmp_path / "s", {"store_bytes": "auto", "disk_dir": tmp_path / "disk"})
+        try:
+            with Client(SPEC, sidecar.path) as client:
+                if free_bytes:
+                    client.put([1] * 8, random_kv(8))
+                wait_until(lambda: client.lookup([1] * 8) == 8)
+                assert sidecar.status("store0").pool.total == 4 * MIB // SPEC.layout.block_bytes
+        finally:
+            sidecar.stop()
+        sizes.append((tmp_path / "disk/blocks").stat().st_size)
+    assert 7 * MIB < sizes[0] == sizes[1] <= 8 * MIB
