@@ -25,7 +25,7 @@ from kvferry.common.printable import escape_unprintable
 from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.config.links import LinksConfig
-from kvferry.config.mtls import CertsConfig
+from kvferry.config.mtls import CertsConfig, InitConfig
 from kvferry.config.verify import VerifyConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
@@ -177,6 +177,14 @@ def _links(arguments: Sequence[str]) -> int:
     return run(config)
 
 
+def _init(arguments: Sequence[str]) -> int:
+    config = _parse(InitConfig, "init", arguments)
+    config.set_up_tool("init")
+    from kvferry.cli.init import run
+
+    return run(config)
+
+
 def _certs(arguments: Sequence[str]) -> int:
     config = _parse(CertsConfig, "certs", arguments)
     config.set_up_tool("certs")
@@ -248,6 +256,9 @@ _LINKS_EXAMPLES = """examples:
 _VERIFY_EXAMPLES = """examples:
   kvferry verify --router http://router:8000 --admin-key-file admin.key
   kvferry verify --report report.html --skip object"""
+_INIT_EXAMPLES = """examples:
+  kvferry init fleet --router 10.0.0.1
+  kvferry init fleet --router llm.example.com --directory rediss://redis:6379"""
 _CERTS_EXAMPLES = """examples:
   kvferry certs ./certs
   kvferry certs ./certs --hosts router.example.com,redis --days 30"""
@@ -310,6 +321,14 @@ _COMMANDS = {
         config=DrainConfig,
         examples=_DRAIN_EXAMPLES,
         main_flags=("--router", "--timeout", "--admin-key-file"),
+    ),
+    "init": Command(
+        "Write the certificates, keys and settings of a deployment.",
+        _init,
+        "certs",
+        config=InitConfig,
+        examples=_INIT_EXAMPLES,
+        main_flags=("--router", "--directory"),
     ),
     "certs": Command(
         "Create or renew development certificates for mTLS.",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from pathlib import Path
 
 from kvferry.common.printable import escape_unprintable
 from kvferry.config.mtls import CertsConfig
@@ -26,7 +27,7 @@ def run(config: CertsConfig) -> int:
     root = config.output
     lifetime = timedelta(days=config.days)
     try:
-        authority = _open_authority(config)
+        authority = open_authority(root)
         hosts = list(dict.fromkeys([*_LOCAL_HOSTS, *read_hosts(root / "server"), *config.hosts]))
         expires_at = authority.issue(root / "server", "kvferry-server", hosts, lifetime)
         for role in PeerRole:
@@ -41,13 +42,14 @@ def run(config: CertsConfig) -> int:
     return 0
 
 
-def _open_authority(config: CertsConfig) -> Authority:
-    directory = config.output / "ca"
+def open_authority(root: Path) -> Authority:
+    """Return the CA under ``root``, which is created unless certificates of another CA are there."""
+    directory = root / "ca"
     if (directory / KEY_FILE).exists() or (directory / CERT_FILE).exists():
         return Authority.load(directory)
-    if any((config.output / name / KEY_FILE).exists() for name in ("server", *(role.value for role in PeerRole))):
+    if any((root / name / KEY_FILE).exists() for name in ("server", *(role.value for role in PeerRole))):
         raise ConfigError(
-            f"{config.output} has certificates but no CA",
+            f"{root} has certificates but no CA",
             why="their peers would not trust replacements from a new CA",
             hint=f"Restore {directory}, or choose another directory.",
         )

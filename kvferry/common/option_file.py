@@ -16,7 +16,22 @@ from kvferry.errors import ConfigError
 
 __all__ = ["COMMANDS", "read_option_file"]
 
-COMMANDS = ("bench", "blocks", "certs", "daemon", "demo", "doctor", "drain", "links", "router", "sim", "up", "verify", "worker")
+COMMANDS = (
+    "bench",
+    "blocks",
+    "certs",
+    "daemon",
+    "demo",
+    "doctor",
+    "drain",
+    "init",
+    "links",
+    "router",
+    "sim",
+    "up",
+    "verify",
+    "worker",
+)
 _COMMAND_GROUPS = ("bench", "blocks", "sim")
 
 

@@ -1,9 +1,10 @@
-"""The mTLS option, and the options of ``kvferry certs``."""
+"""The mTLS option, and the options of ``kvferry certs`` and ``kvferry init``."""
 
 from __future__ import annotations
 
 from dataclasses import MISSING, dataclass
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from kvferry.common import values
 from kvferry.common.options import option
@@ -25,6 +26,14 @@ def _parse_certificate_host(text: str) -> str:
     if host.endswith(".kvferry.internal"):
         raise ValueError("names under kvferry.internal are reserved for roles")
     return host
+
+
+def _parse_router(text: str) -> str:
+    address = values.parse_advertised(text)
+    host = _parse_certificate_host(urlsplit(f"//{address}").hostname or "")
+    if address.startswith("unix:") or host in ("0.0.0.0", "::"):  # noqa: S104
+        raise ValueError("expected an address that other hosts can connect to")
+    return address
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -56,3 +65,35 @@ class CertsConfig(Common):
         metavar="HOST",
     )
     days: int = option(90, "Lifetime of the certificates in days.", _parse_days, variable="CERTS_DAYS", metavar="N")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class InitConfig(Common):
+    """Write the certificates, keys and settings of a secure deployment with a KV store, in one folder for each kind of host.
+
+    Running it again keeps the CA and the keys, renews the certificates and rewrites the settings.
+    """
+
+    output: Path = option(MISSING, "Directory for the folders.", operand="DIR", variable="INIT_DIR")
+    router: str = option(
+        MISSING,
+        "Address at which clients and engines reach the router. The port of its API defaults to 8080.",
+        _parse_router,
+        variable="INIT_ROUTER",
+        metavar="HOST[:PORT]",
+    )
+    directory: str = option(
+        "",
+        "A Redis URL that several routers share, or the HOST:PORT on which a single router serves the directory.",
+        values.parse_directory,
+        variable="INIT_DIRECTORY",
+        default_text="port 7000 of the router",
+    )
+    hosts: tuple[str, ...] = option(
+        (),
+        "Further DNS names and IP addresses for the router's HTTPS certificate.",
+        values.list_of(_parse_certificate_host),
+        variable="CERTS_HOSTS",
+        metavar="HOST",
+    )
+    days: int = option(365, "Lifetime of the certificates in days.", _parse_days, variable="CERTS_DAYS", metavar="N")

@@ -1,0 +1,174 @@
+"""``kvferry init``: write the certificates, keys and settings of a secure deployment with a store.
+
+Each kind of host gets a folder with only the secrets that it needs. The folder's script ``run`` exports the settings as variables
+and then executes its arguments, because an engine takes its keys in no other way. A folder works wherever it is copied.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import shlex
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from kvferry.cli.certs import open_authority
+from kvferry.common.printable import escape_unprintable
+from kvferry.config.mtls import InitConfig
+from kvferry.errors import ConfigError
+from kvferry.security import PeerRole, is_loopback
+from kvferry.security.authority import read_hosts
+
+_HTTP_PORT = 8080  # An engine on the same host has 8000.
+_DIRECTORY_PORT = 7000
+_ROLES = {"router": PeerRole.ROUTER, "engine": PeerRole.SIDECAR, "admin": PeerRole.ADMIN}
+_SCRIPT_HEAD = """#!/bin/sh
+# Runs a command with this folder's settings. Flags and variables of your own override them. `kvferry init` rewrites this file.
+set -ae
+: "${1:?expected a command to run}"
+folder=$(dirname -- "$(readlink -f -- "$0")")
+"""
+_HICACHE = {
+    "backend_name": "kvferry",
+    "module_path": "kvferry.workers.sglang.hicache",
+    "class_name": "KvferryStorage",
+    "interface_v1": 1,
+}
+
+
+def run(config: InitConfig) -> int:
+    """Write the folders and print what each is for. Raises ConfigError if the directory is unusable."""
+    root = config.output
+    router = urlsplit(f"//{config.router}")
+    host = router.hostname or ""
+    port = router.port or _HTTP_PORT
+    url = f"https://{_join(host, port)}"
+    try:
+        expires_at = _write_certificates(config, host)
+        engine_key = _write_keys(root)
+        _write_router_script(root / "router", host, port, config.directory)
+        _write_engine_script(root / "engine", config.directory or _join(host, _DIRECTORY_PORT))
+        _write_sglang_configs(root / "engine", _choose_listen_host(host), engine_key)
+        _write_admin_script(root / "admin", url)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(f"cannot use {root}", why=str(error)) from error
+    purposes = {
+        "router": "copy to the router's host:  router/run kvferry router",
+        "engine": "copy to each engine's host: engine/run vllm serve ...",
+        "admin": "for operators:              admin/run kvferry verify",
+        "client": f"ca.crt and api-key for {url}",
+        "ca": "the CA; keep it off the cluster",
+    }
+    print(f"Certificates valid until {expires_at:%Y-%m-%d}:")
+    for name, purpose in purposes.items():
+        print(escape_unprintable(f"  {root}/{name:<6}  {purpose}"))
+    return 0
+
+
+def _write_certificates(config: InitConfig, host: str) -> datetime:
+    root = config.output
+    lifetime = timedelta(days=config.days)
+    authority = open_authority(root)
+    for name, role in _ROLES.items():
+        authority.issue(root / name, f"kvferry-{role.value}", [role.dns_name], lifetime)
+    (root / "client").mkdir(exist_ok=True)
+    (root / "client/ca.crt").write_bytes(authority.pem)
+    hosts = dict.fromkeys([host, "localhost", *read_hosts(root / "router/https"), *config.hosts])
+    return authority.issue(root / "router/https", "kvferry-server", list(hosts), lifetime)
+
+
+def _write_keys(root: Path) -> str:
+    """Create the keys that do not exist yet, and return the engines' API key."""
+    entries = []
+    for role, folder in (("user", "client"), ("admin", "admin")):
+        digest = hashlib.sha256(_ensure_key(root / folder / "api-key").encode()).hexdigest()
+        entries.append(f'[[keys]]\nname = "{role}"\nrole = "{role}"\nsha256 = "{digest}"\n')
+    if not (root / "router/api-keys.toml").exists():  # The operator adds and revokes keys there.
+        _write_private(root / "router/api-keys.toml", "\n".join(entries))
+    _write_private(root / "engine/audit-key", _ensure_key(root / "router/audit-key"))
+    engine_key = _ensure_key(root / "router/engine-api-key")
+    _write_private(root / "engine/api-key", engine_key)
+    return engine_key
+
+
+def _ensure_key(path: Path) -> str:
+    if not path.exists() or not path.read_text().strip():
+        _write_private(path, secrets.token_hex(32))
+    return path.read_text().strip()
+
+
+def _write_router_script(folder: Path, host: str, port: int, directory: str) -> None:
+    listen_host = _choose_listen_host(host)
+    variables = {
+        "KVFERRY_HOST": listen_host,
+        "KVFERRY_PORT": str(port),
+        "KVFERRY_HTTP_CERT_FILE": "$folder/https/tls.crt",
+        "KVFERRY_HTTP_KEY_FILE": "$folder/https/tls.key",
+        "KVFERRY_API_KEYS_FILE": "$folder/api-keys.toml",
+        "KVFERRY_ENGINE_API_KEY_FILE": "$folder/engine-api-key",
+        "KVFERRY_AUDIT_KEY": '$(cat "$folder/audit-key")',
+    }
+    if "://" in directory:
+        variables["KVFERRY_DIRECTORY"] = shlex.quote(directory)
+    else:
+        variables["KVFERRY_DIRECTORY_LISTEN"] = shlex.quote(directory or _join(listen_host, _DIRECTORY_PORT))
+    _write_script(folder, variables)
+
+
+def _write_engine_script(folder: Path, directory: str) -> None:
+    variables = {
+        "KVFERRY_SIDECAR": "true",
+        "KVFERRY_DIRECTORY": shlex.quote(directory),
+        "KVFERRY_STORE_BYTES": "auto",
+        "KVFERRY_AUDIT_KEY": '$(cat "$folder/audit-key")',
+        "VLLM_API_KEY": '$(cat "$folder/api-key")',
+    }
+    _write_script(folder, variables)
+
+
+def _write_admin_script(folder: Path, url: str) -> None:
+    variables = {
+        "KVFERRY_ROUTER": shlex.quote(url),
+        "KVFERRY_HTTP_CA_FILE": "$folder/ca.crt",
+        "KVFERRY_ADMIN_KEY_FILE": "$folder/api-key",
+    }
+    _write_script(folder, variables)
+
+
+def _write_script(folder: Path, variables: Mapping[str, str]) -> None:
+    """Write a folder's ``run``. The values of ``variables`` are shell words."""
+    words = {"KVFERRY_MTLS_DIR": "$folder", **variables}
+    lines = [f'[ -n "${name}" ] || {name}={word}\n' for name, word in words.items()]
+    _write_private(folder / "run", "".join([_SCRIPT_HEAD, *lines, 'exec "$@"\n']), 0o700)
+
+
+def _write_sglang_configs(folder: Path, host: str, api_key: str) -> None:
+    """Write the files for SGLang's ``--config``, because it has no variables for these settings."""
+    shared = {"host": host, "api-key": api_key, "page-size": 64, "disaggregation-transfer-backend": "kvferry"}
+    store = {
+        "enable-hierarchical-cache": True,
+        "hicache-storage-backend": "dynamic",
+        "hicache-storage-backend-extra-config": json.dumps(_HICACHE),
+    }
+    for mode, settings in (("prefill", shared | store), ("decode", shared)):
+        lines = [f"{name}: {json.dumps(value)}\n" for name, value in settings.items()]
+        _write_private(folder / f"sglang-{mode}.yaml", "".join([f"disaggregation-mode: {mode}\n", *lines]))
+
+
+def _write_private(path: Path, text: str, mode: int = 0o600) -> None:
+    with open(path, "w", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        file.write(text)
+
+
+def _choose_listen_host(host: str) -> str:
+    if is_loopback(host):
+        return host
+    return "::" if ":" in host else "0.0.0.0"  # noqa: S104
+
+
+def _join(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
