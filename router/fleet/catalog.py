@@ -13,6 +13,7 @@ from kvferry.errors import InvalidRequestError, NoWorkersError, Stage, UnknownMo
 from kvferry.node import NodeState
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.fleet.records import KnownModel
+from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import DAY, SharedState
 from kvferry.types import NodeId
@@ -133,6 +134,7 @@ class Catalog:
             why = f"all instances of {base!r} that served it have left"
         else:
             why = "all instances that served it have left"
+        why = explain_with_refusal(self._registry.nodes(), why)
         hint = f"Retry later. If it is retired, an operator can remove it with DELETE /v1/models/{name}."
         return NoWorkersError(f"model {name!r} has no decode instance", where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
 

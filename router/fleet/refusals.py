@@ -26,4 +26,6 @@ def explain_with_refusal(nodes: Iterable[NodeInfo], why: str = "") -> str:
             break
         if not refusal and node.engine and not node.engine.url:
             refusal = describe_missing_url(node)
-    return f"{why.removesuffix('.')}; {refusal}" if why and refusal else why or refusal
+    if refusal in why:
+        return why
+    return f"{why.removesuffix('.')}; {refusal}" if why else refusal
