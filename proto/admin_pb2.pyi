@@ -156,6 +156,8 @@ class ClusterWarning(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     IS_SECURITY_FIELD_NUMBER: _builtins.int
+    AFFECTS_CLIENTS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
     severity: _builtins.str
     """"warning" or "error"."""
     instance: _builtins.str
@@ -163,6 +165,9 @@ class ClusterWarning(_message.Message):
     message: _builtins.str
     is_security: _builtins.bool
     """Whether it says that authentication or encryption is off."""
+    affects_clients: _builtins.bool
+    """Whether it says that the requests for `model` fail or keep waiting."""
+    model: _builtins.str
     def __init__(
         self,
         *,
@@ -170,10 +175,12 @@ class ClusterWarning(_message.Message):
         instance: _builtins.str = ...,
         message: _builtins.str = ...,
         is_security: _builtins.bool = ...,
+        affects_clients: _builtins.bool = ...,
+        model: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "is_security", b"is_security", "message", b"message", "severity", b"severity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affects_clients", b"affects_clients", "instance", b"instance", "is_security", b"is_security", "message", b"message", "model", b"model", "severity", b"severity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1161,16 +1168,24 @@ class GetTimeSeriesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WINDOW_SECONDS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    TENANT_LABEL_FIELD_NUMBER: _builtins.int
     window_seconds: _builtins.int
     """0 selects 300, and the maximum is 3,600."""
+    model: _builtins.str
+    """Only the requests of this base model, its aliases and its adapters."""
+    tenant_label: _builtins.str
+    """Only the requests of the tenant with this label, from `tenant_choices`. Steps then last at least 30 s."""
     def __init__(
         self,
         *,
         window_seconds: _builtins.int = ...,
+        model: _builtins.str = ...,
+        tenant_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["window_seconds", b"window_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "tenant_label", b"tenant_label", "window_seconds", b"window_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1186,10 +1201,16 @@ class GetTimeSeriesResponse(_message.Message):
     LATENCY_FIELD_NUMBER: _builtins.int
     SLOW_PATHS_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    TENANT_CHOICES_FIELD_NUMBER: _builtins.int
+    COVERED_SECONDS_FIELD_NUMBER: _builtins.int
     step_seconds: _builtins.float
     """Steps start at multiples of this in Unix time, so the samples of several routers line up."""
     router: _builtins.str
     """Empty, because the samples cover all routers."""
+    covered_seconds: _builtins.float
+    """The time that the samples cover."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeSample]:
         """Oldest first, at most 60, and none from before the first router started."""
@@ -1206,6 +1227,16 @@ class GetTimeSeriesResponse(_message.Message):
     def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What would lower the TTFT of this window."""
 
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErrorCount]:
+        """The whole window, most frequent first, and at most 100."""
+
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelTraffic]:
+        """Every model, whichever one the request selects."""
+
+    @_builtins.property
+    def tenant_choices(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantChoice]: ...
     def __init__(
         self,
         *,
@@ -1215,14 +1246,166 @@ class GetTimeSeriesResponse(_message.Message):
         latency: Global___LatencyTotals | None = ...,
         slow_paths: _abc.Iterable[Global___SlowPath] | None = ...,
         advice: _abc.Iterable[_builtins.str] | None = ...,
+        errors: _abc.Iterable[Global___ErrorCount] | None = ...,
+        models: _abc.Iterable[Global___ModelTraffic] | None = ...,
+        tenant_choices: _abc.Iterable[Global___TenantChoice] | None = ...,
+        covered_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["latency", b"latency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "latency", b"latency", "router", b"router", "samples", b"samples", "slow_paths", b"slow_paths", "step_seconds", b"step_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "covered_seconds", b"covered_seconds", "errors", b"errors", "latency", b"latency", "models", b"models", "router", b"router", "samples", b"samples", "slow_paths", b"slow_paths", "step_seconds", b"step_seconds", "tenant_choices", b"tenant_choices"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetTimeSeriesResponse: _TypeAlias = GetTimeSeriesResponse  # noqa: Y015
+
+@_typing.final
+class RequestFailure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    status: _builtins.int
+    """The HTTP status. For a stream that had started, it is the status that the error would have had."""
+    message: _builtins.str
+    """At most 500 characters. For callers without the admin role, it ends where it starts to quote."""
+    limit: _builtins.str
+    """The setting that refused or ended the request, if any."""
+    def __init__(
+        self,
+        *,
+        status: _builtins.int = ...,
+        message: _builtins.str = ...,
+        limit: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "message", b"message", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestFailure: _TypeAlias = RequestFailure  # noqa: Y015
+
+@_typing.final
+class ErrorCount(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    NUM_REQUESTS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    outcome: _builtins.str
+    num_requests: _builtins.int
+    request_id: _builtins.str
+    """The latest of these requests."""
+    @_builtins.property
+    def failure(self) -> Global___RequestFailure: ...
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        outcome: _builtins.str = ...,
+        num_requests: _builtins.int = ...,
+        request_id: _builtins.str = ...,
+        failure: Global___RequestFailure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "model", b"model", "num_requests", b"num_requests", "outcome", b"outcome", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErrorCount: _TypeAlias = ErrorCount  # noqa: Y015
+
+@_typing.final
+class ModelTraffic(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    NUM_REQUESTS_FIELD_NUMBER: _builtins.int
+    NUM_FAILED_FIELD_NUMBER: _builtins.int
+    NUM_QUEUED_FIELD_NUMBER: _builtins.int
+    LONGEST_WAIT_SECONDS_FIELD_NUMBER: _builtins.int
+    PREFILL_PRESSURE_FIELD_NUMBER: _builtins.int
+    DECODE_PRESSURE_FIELD_NUMBER: _builtins.int
+    NUM_PREFILL_INSTANCES_FIELD_NUMBER: _builtins.int
+    NUM_DECODE_INSTANCES_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """A base model, or "unknown"."""
+    num_requests: _builtins.int
+    """Those that finished in the window."""
+    num_failed: _builtins.int
+    """Those of them with status 429 or 5xx."""
+    num_queued: _builtins.int
+    """This and the following fields describe the present."""
+    longest_wait_seconds: _builtins.float
+    prefill_pressure: _builtins.float
+    """As kvferry_pool_pressure, for all tenants."""
+    decode_pressure: _builtins.float
+    num_prefill_instances: _builtins.int
+    """Those that are ready."""
+    num_decode_instances: _builtins.int
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        num_requests: _builtins.int = ...,
+        num_failed: _builtins.int = ...,
+        num_queued: _builtins.int = ...,
+        longest_wait_seconds: _builtins.float = ...,
+        prefill_pressure: _builtins.float | None = ...,
+        decode_pressure: _builtins.float | None = ...,
+        num_prefill_instances: _builtins.int | None = ...,
+        num_decode_instances: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "decode_pressure", b"decode_pressure", "num_decode_instances", b"num_decode_instances", "num_prefill_instances", b"num_prefill_instances", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "decode_pressure", b"decode_pressure", "longest_wait_seconds", b"longest_wait_seconds", "model", b"model", "num_decode_instances", b"num_decode_instances", "num_failed", b"num_failed", "num_prefill_instances", b"num_prefill_instances", "num_queued", b"num_queued", "num_requests", b"num_requests", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__decode_pressure: _TypeAlias = _typing.Literal["decode_pressure"]  # noqa: Y015
+    _WhichOneofArgType__decode_pressure: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure"]  # noqa: Y015
+    _WhichOneofReturnType__num_decode_instances: _TypeAlias = _typing.Literal["num_decode_instances"]  # noqa: Y015
+    _WhichOneofArgType__num_decode_instances: _TypeAlias = _typing.Literal["_num_decode_instances", b"_num_decode_instances"]  # noqa: Y015
+    _WhichOneofReturnType__num_prefill_instances: _TypeAlias = _typing.Literal["num_prefill_instances"]  # noqa: Y015
+    _WhichOneofArgType__num_prefill_instances: _TypeAlias = _typing.Literal["_num_prefill_instances", b"_num_prefill_instances"]  # noqa: Y015
+    _WhichOneofReturnType__prefill_pressure: _TypeAlias = _typing.Literal["prefill_pressure"]  # noqa: Y015
+    _WhichOneofArgType__prefill_pressure: _TypeAlias = _typing.Literal["_prefill_pressure", b"_prefill_pressure"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__decode_pressure) -> _WhichOneofReturnType__decode_pressure | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__num_decode_instances) -> _WhichOneofReturnType__num_decode_instances | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__num_prefill_instances) -> _WhichOneofReturnType__num_prefill_instances | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__prefill_pressure) -> _WhichOneofReturnType__prefill_pressure | None: ...
+
+Global___ModelTraffic: _TypeAlias = ModelTraffic  # noqa: Y015
+
+@_typing.final
+class TenantChoice(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    label: _builtins.str
+    """The `tenant` label in Prometheus: 8 hex digits, "none" or "other"."""
+    tenant: _builtins.str
+    def __init__(
+        self,
+        *,
+        label: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TenantChoice: _TypeAlias = TenantChoice  # noqa: Y015
 
 @_typing.final
 class LatencyTotals(_message.Message):
@@ -1379,6 +1562,9 @@ class TimeSample(_message.Message):
     TPOT_P50_SECONDS_FIELD_NUMBER: _builtins.int
     TPOT_P99_SECONDS_FIELD_NUMBER: _builtins.int
     LATENCY_FIELD_NUMBER: _builtins.int
+    REJECTIONS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    SERVER_ERRORS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    NUM_QUEUED_FIELD_NUMBER: _builtins.int
     time: _builtins.float
     requests_per_second: _builtins.float
     errors_per_second: _builtins.float
@@ -1391,6 +1577,11 @@ class TimeSample(_message.Message):
     ttft_p99_seconds: _builtins.float
     tpot_p50_seconds: _builtins.float
     tpot_p99_seconds: _builtins.float
+    rejections_per_second: _builtins.float
+    """The errors with status 429, and with 5xx."""
+    server_errors_per_second: _builtins.float
+    num_queued: _builtins.float
+    """The mean number of requests in the routers' queues."""
     @_builtins.property
     def latency(self) -> Global___LatencyTotals: ...
     def __init__(
@@ -1408,10 +1599,13 @@ class TimeSample(_message.Message):
         tpot_p50_seconds: _builtins.float | None = ...,
         tpot_p99_seconds: _builtins.float | None = ...,
         latency: Global___LatencyTotals | None = ...,
+        rejections_per_second: _builtins.float = ...,
+        server_errors_per_second: _builtins.float = ...,
+        num_queued: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "hit_ratio", b"hit_ratio", "latency", b"latency", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "errors_per_second", b"errors_per_second", "hit_ratio", b"hit_ratio", "latency", b"latency", "output_tokens_per_second", b"output_tokens_per_second", "prompt_tokens_per_second", b"prompt_tokens_per_second", "requests_per_second", b"requests_per_second", "time", b"time", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "transfer_bytes_per_second", b"transfer_bytes_per_second", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "errors_per_second", b"errors_per_second", "hit_ratio", b"hit_ratio", "latency", b"latency", "num_queued", b"num_queued", "output_tokens_per_second", b"output_tokens_per_second", "prompt_tokens_per_second", b"prompt_tokens_per_second", "rejections_per_second", b"rejections_per_second", "requests_per_second", b"requests_per_second", "server_errors_per_second", b"server_errors_per_second", "time", b"time", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "transfer_bytes_per_second", b"transfer_bytes_per_second", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__hit_ratio: _TypeAlias = _typing.Literal["hit_ratio"]  # noqa: Y015
     _WhichOneofArgType__hit_ratio: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio"]  # noqa: Y015
@@ -2061,12 +2255,17 @@ class ListRequestsRequest(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     FAILED_ONLY_FIELD_NUMBER: _builtins.int
     ORDER_BY_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    TENANT_LABEL_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     page_token: _builtins.str
     instance: _builtins.str
     failed_only: _builtins.bool
     order_by: _builtins.str
     """"recent" (the default), "duration" or "ttft", each descending."""
+    model: _builtins.str
+    """As in GetTimeSeriesRequest."""
+    tenant_label: _builtins.str
     def __init__(
         self,
         *,
@@ -2075,10 +2274,12 @@ class ListRequestsRequest(_message.Message):
         instance: _builtins.str = ...,
         failed_only: _builtins.bool = ...,
         order_by: _builtins.str = ...,
+        model: _builtins.str = ...,
+        tenant_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_only", b"failed_only", "instance", b"instance", "order_by", b"order_by", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_only", b"failed_only", "instance", b"instance", "model", b"model", "order_by", b"order_by", "page_size", b"page_size", "page_token", b"page_token", "tenant_label", b"tenant_label"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2156,6 +2357,7 @@ class RequestRecord(_message.Message):
     ROUTING_FIELD_NUMBER: _builtins.int
     MISSES_FIELD_NUMBER: _builtins.int
     TTFT_STAGE_SECONDS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     time: _builtins.float
     """Of its arrival."""
@@ -2188,6 +2390,10 @@ class RequestRecord(_message.Message):
     def ttft_stage_seconds(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """The parts of ttft_seconds, if that is known: "parse", "lookup", "queue", "retry", "tokenize", "prefill", "transfer" and "decode"."""
 
+    @_builtins.property
+    def failure(self) -> Global___RequestFailure:
+        """Absent if the request succeeded, or if its client left."""
+
     def __init__(
         self,
         *,
@@ -2211,10 +2417,11 @@ class RequestRecord(_message.Message):
         routing: Global___Routing | None = ...,
         misses: _abc.Iterable[Global___RequestMiss] | None = ...,
         ttft_stage_seconds: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        failure: Global___RequestFailure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "num_cached_tokens", b"num_cached_tokens", "routing", b"routing", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "failure", b"failure", "num_cached_tokens", b"num_cached_tokens", "routing", b"routing", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "id", b"id", "misses", b"misses", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds", "ttft_stage_seconds", b"ttft_stage_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "failure", b"failure", "id", b"id", "misses", b"misses", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds", "ttft_stage_seconds", b"ttft_stage_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__num_cached_tokens: _TypeAlias = _typing.Literal["num_cached_tokens"]  # noqa: Y015
     _WhichOneofArgType__num_cached_tokens: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens"]  # noqa: Y015

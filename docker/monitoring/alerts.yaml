@@ -43,6 +43,46 @@ groups:
           summary: "{{ $value | humanizePercentage }} of requests fail."
           description: Group kvferry_requests_total by outcome, and check the router's /ready.
 
+      - alert: KvferryModelErrors
+        expr: |
+          sum by (namespace, job, model) (rate(kvferry_model_requests_total{status=~"429|5.."}[5m]))
+            / sum by (namespace, job, model) (rate(kvferry_model_requests_total[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.model }} get 429 or 5xx."
+          description: The dashboard's Overview gives the cause, the limit and the tenants.
+
+      - alert: KvferryModelUnavailable
+        expr: max by (namespace, job, model) (kvferry_model_instances{role="decode"}) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The model {{ $labels.model }} has no ready decode instance."
+          description: Check its pods. If it is retired, send DELETE /v1/models/NAME to a router.
+
+      - alert: KvferryModelWithoutPrefill
+        expr: |
+          max by (namespace, job, model) (kvferry_model_instances{role="prefill"}) == 0
+            and max by (namespace, job, model) (kvferry_model_instances{role="decode"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The model {{ $labels.model }} has no ready prefill instance."
+          description: vLLM prefills on its decode instances meanwhile, and SGLang cannot serve. The router's /ready gives the cause.
+
+      - alert: KvferryModelQueueing
+        expr: max by (namespace, job, model) (kvferry_queue_wait_seconds) > 10
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Requests for {{ $labels.model }} wait for {{ $value | humanizeDuration }} in the router's queue."
+          description: Add instances to the pool with the higher kvferry_pool_pressure.
+
       - alert: KvferryWrongKv
         expr: increase(kvferry_audits_total{outcome="wrong"}[1h]) > 0
         labels:

@@ -5,6 +5,7 @@ Tenants can reach the router's HTTP port. A tenant name may be a secret cache sa
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from typing import Any
 
@@ -18,6 +19,7 @@ from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 __all__ = ["conceal", "needs_admin"]
 
 _PRIVATE_FIELDS = ("caller", "key", "keys", "tenant", "tenants")
+_QUOTATION = re.compile(r"""(?<!\w)['"`]|\{|\[\d""")
 
 
 def needs_admin(method: str, request: object) -> bool:
@@ -38,6 +40,8 @@ def conceal(message: Any) -> None:
         misses = hide_other_tenants([Miss(Cause(each.cause), each.num_tokens, each.detail) for each in message.misses])
         del message.misses[:]
         message.misses.extend(pb.RequestMiss(**each._asdict()) for each in misses)
+    if isinstance(message, pb.RequestRecord | pb.ErrorCount) and message.HasField("failure"):
+        message.failure.message = _cut_at_quotation(message.failure.message, message.model)
     for field, value in message.ListFields():
         if field.message_type is not None:
             for inner in (value if field.is_repeated else (value,)) if _has_private_fields(field.message_type) else ():
@@ -52,9 +56,19 @@ def conceal(message: Any) -> None:
 
 @cache
 def _has_private_fields(kind: Descriptor) -> bool:
+    if kind is pb.RequestFailure.DESCRIPTOR:
+        return True
     return not kind.GetOptions().map_entry and any(
         _has_private_fields(each.message_type) if each.message_type else each.name in _PRIVATE_FIELDS for each in kind.fields
     )
+
+
+def _cut_at_quotation(text: str, model: str) -> str:
+    """Return an error message up to where it may quote a part of its request other than the model."""
+    for quote in "'\"`":
+        text = text.replace(f"{quote}{model}{quote}", model)
+    found = _QUOTATION.search(text)
+    return f"{text[: found.start()]}… Only admins can see the rest." if found else text
 
 
 def _label(tenant: str) -> str:

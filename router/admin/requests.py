@@ -15,7 +15,10 @@ from kvferry.handoff import HandoffReport
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.slow_paths import SLOW_PATHS
+from kvferry.router.api.accounting import find_tenant
 from kvferry.router.api.exchange import Exchange
+from kvferry.router.api.failures import Failure
+from kvferry.router.api.labels import UNKNOWN_MODEL, Account
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
 from kvferry.router.request.timeline import Span, Timeline
@@ -60,12 +63,16 @@ class FinishedRequest(msgspec.Struct):
     misses: Sequence[Miss] = ()
     response_id: str = ""
     ttft_stages: Mapping[TtftStage, float] = {}
+    account: Account = Account()
+    failure: Failure | None = None
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
         seconds = now - exchange.arrived
         fields = exchange.log_fields
         model = str(fields.get("model", ""))
+        if not model and exchange.account.model != UNKNOWN_MODEL:
+            model = exchange.account.model
         reason = str(fields.get("undivided", ""))
         summary = FinishedRequest(
             exchange.id,
@@ -74,9 +81,11 @@ class FinishedRequest(msgspec.Struct):
             seconds,
             endpoint,
             model,
-            exchange.tenant,
+            exchange.tenant or find_tenant(exchange).name,
             exchange.outcome,
             reason,
+            account=exchange.account,
+            failure=exchange.failure,
         )
         if run := exchange.run:
             summary.pair = run.pair
@@ -106,6 +115,7 @@ class _SharedRequest(msgspec.Struct, array_like=True):
     outcome: str
     instances: tuple[str, ...]
     record: bytes
+    account: Account = Account()
 
 
 class RequestLog:
@@ -137,6 +147,10 @@ class RequestLog:
         found = self._list_all()[:_MAX_REQUESTS]
         if request.failed_only:
             found = [each for each in found if each.outcome != "ok"]
+        if request.model:
+            found = [each for each in found if each.account.model == request.model]
+        if request.tenant_label:
+            found = [each for each in found if each.account.tenant == request.tenant_label]
         if name := request.instance:
             found = [each for each in found if name in _list_instances(each)]
         if request.order_by not in ("", "recent"):
@@ -188,7 +202,8 @@ def _list_instances(request: FinishedRequest | _SharedRequest) -> tuple[str, ...
 def _pack(request: FinishedRequest) -> _SharedRequest:
     record = _describe_with_routing(request).SerializeToString()
     times = request.time, request.seconds, request.ttft
-    return _SharedRequest(request.id, request.response_id, *times, request.outcome, _list_instances(request), record)
+    instances = _list_instances(request)
+    return _SharedRequest(request.id, request.response_id, *times, request.outcome, instances, record, request.account)
 
 
 def _summarize(request: FinishedRequest | _SharedRequest) -> pb.RequestRecord:
@@ -225,6 +240,7 @@ def _describe(request: FinishedRequest) -> pb.RequestRecord:
         model=request.model,
         tenant=request.tenant,
         outcome=request.outcome,
+        failure=pb.RequestFailure(**request.failure._asdict()) if request.failure else None,
         prefill=pair.prefill.label if pair and not pair.is_aggregated else "",
         decode=pair.decode.label if pair else "",
         num_attempts=request.num_attempts,

@@ -37,6 +37,7 @@ from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
 from kvferry.router.admin.slow_paths import SlowPathReader
+from kvferry.router.admin.traffic import Traffic
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
@@ -122,6 +123,7 @@ class AdminService:
         self._requests = RequestLog(cluster.shared)
         self._operations = OperationLog(cluster, self._apply_operation)
         self._series = TimeSeries(time.time(), cluster.shared)
+        self.traffic = Traffic(cluster, admission.accounting, self._series)
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics, cluster.shared)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
@@ -131,10 +133,11 @@ class AdminService:
         cluster.shared.publishers += (self._collect_misses, self._requests.share)
 
     async def run(self) -> None:
-        """Track the instances' health and the slow paths until cancelled. This calls no sidecar."""
+        """Track the instances' health, the queues and the slow paths until cancelled. This calls no sidecar."""
         while True:
             self._track_health()
             self._track_slow_paths()
+            self.traffic.track()
             await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
 
     async def close(self) -> None:
@@ -190,7 +193,7 @@ class AdminService:
             case "AuditPrompt":
                 response = await audit_prompt(self._auditor, request)
             case "GetTimeSeries":
-                response = self._sample_series(request.window_seconds)
+                response = self._sample_series(request)
             case "GetSavings":
                 members = await self.fleet.select()
                 await self.update_savings_in_slices(members)
@@ -274,6 +277,8 @@ class AdminService:
         notices = (*self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
         described = await overview.describe_members(members)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices, described)
+        response.warnings.extend(self.traffic.list_warnings())
+        response.warnings.sort(key=lambda each: (each.severity != "error", not each.affects_clients))
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)
         response.num_requests_running = self._cluster.peers.count_requests()
@@ -292,9 +297,9 @@ class AdminService:
         response.instances.extend(take_page(instances, request, response))
         return response
 
-    def _sample_series(self, window_seconds: int) -> pb.GetTimeSeriesResponse:
+    def _sample_series(self, request: pb.GetTimeSeriesRequest) -> pb.GetTimeSeriesResponse:
         self._track_slow_paths()
-        return self._series.sample(window_seconds, time.time())
+        return self.traffic.describe(request)
 
     def _track_slow_paths(self) -> None:
         self._series.add_slow_paths(self._slow_paths.take_new(with_instances=self._cluster.peers.is_oldest), time.time())
@@ -322,7 +327,7 @@ class AdminService:
         if endpoint not in _UNLOGGED_ENDPOINTS:
             request = FinishedRequest.from_exchange(exchange, endpoint, self._cluster.clock.now())
             self._requests.add(request)
-            self._series.add(request)
+            self.traffic.add(request)
 
     def _collect_misses(self) -> None:
         """Bring the causes of misses up to date in the request log, the savings and the metrics."""

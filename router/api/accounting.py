@@ -18,7 +18,7 @@ from kvferry.errors import KvferryError, Reason
 from kvferry.router.api.errors import HTTP
 from kvferry.router.api.failures import Failure, describe_failure
 from kvferry.router.api.keys import AccessError, Principal
-from kvferry.router.api.labels import Account, Accounts, ModelLabels
+from kvferry.router.api.labels import Account, Accounts, find_base_model
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.request.dispatch import Run
@@ -82,7 +82,7 @@ class Accounting:
     def __init__(self, config: RouterConfig, cluster: Cluster) -> None:
         self._metrics = cluster.metrics
         self._now = cluster.clock.now
-        self.models = ModelLabels(cluster.registry)
+        self._cluster = cluster
         self.accounts = Accounts({each.namespace for each in config.tenant_weight}, self._remove_series)
         self._series: dict[Account, _AccountSeries] = {}
         self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
@@ -107,14 +107,14 @@ class Accounting:
 
     def find_account(self, exchange: Recordable) -> Account:
         """Return the labels of a request, which need not have finished."""
-        now = self._now()
-        name = str(exchange.log_fields.get("model", ""))
         pair = exchange.run.pair if exchange.run else None
         if pair and pair.decode.models[0] and exchange.response.status != 404:
             model = pair.decode.models[0]
         else:
-            model = self.models.find(name, now)
-        return self.accounts.find(model, find_tenant(exchange), now)
+            fields = exchange.log_fields
+            name = fields.get("served_model") or fields.get("model") or self._cluster.catalog.find_only_model()
+            model = find_base_model(self._cluster.registry, str(name or ""))
+        return self.accounts.find(model, find_tenant(exchange), self._now())
 
     def record(self, exchange: Recordable, endpoint: str) -> None:
         seconds = self._now() - exchange.arrived

@@ -5,7 +5,6 @@ An adapter or alias counts under its base model, whose instances and queue it sh
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -20,7 +19,6 @@ OTHER_TENANTS = "other"
 
 MAX_NAMED_ACCOUNTS = 100
 _IDLE_SECONDS = 900.0
-_REFRESH_SECONDS = 1.0
 
 
 class Account(NamedTuple):
@@ -30,28 +28,11 @@ class Account(NamedTuple):
     tenant: str = NO_TENANT
 
 
-class ModelLabels:
-    """Maps the names in requests to the base models that instances list, or have listed."""
-
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
-        self._bases: dict[str, str] = {}
-        self._refreshed_at = -math.inf
-
-    def find(self, name: str, now: float) -> str:
-        if now - self._refreshed_at >= _REFRESH_SECONDS:
-            self._refreshed_at = now
-            self._refresh()
-        return self._bases.get(name, UNKNOWN_MODEL)
-
-    def _refresh(self) -> None:
-        bases = {name: name for name in self._bases.values()}
-        for models in {record.instance.models for record in self._registry.records.values()}:
-            if models[0]:
-                bases |= dict.fromkeys(models, models[0])
-        if len(distinct := set(bases.values())) == 1:  # A request need not name the only model.
-            bases[""] = distinct.pop()
-        self._bases = bases
+def find_base_model(registry: Registry, name: str) -> str:
+    """Return the label for a model's name. Only a name that an instance lists, or has listed, has its own."""
+    if known := registry.known_models.get(name):
+        return known.base
+    return name if name and registry.has_instances(name) else UNKNOWN_MODEL
 
 
 class Accounts:

@@ -13,10 +13,12 @@ from aiohttp import web
 
 from kvferry.cli import main
 from kvferry.config import Placement
+from kvferry.keys import namespace_label
 from kvferry.kvstore.redis_directory import RedisDirectory
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.verify import ADMIN_KEY
+from tests.fakes.vllm import INVALID
 from tests.router.audit.test_audit import REQUEST, AuditedVllm
 from tests.router.fleet import test_discovery
 from tests.support.redis_server import RedisServer
@@ -140,6 +142,19 @@ async def test_saved_tokens_are_counted_once_through_restarts_of_engines_and_rou
     await replicas.agree(read, ("1030", "1030"))
     await replicas.replace_all()
     await replicas.agree(read, ("1030", "1030"))
+
+
+async def test_failures_of_one_model_and_tenant_add_up_across_routers(replicas):
+    async def read(router):
+        selection = {"model": "m", "tenantLabel": namespace_label("acme")}
+        errors = (await call(router, "GetTimeSeries", **selection))["errors"]
+        requests = (await call(router, "ListRequests", **selection))["requests"]
+        num_warnings = sum(each["affectsClients"] for each in (await call(router, "GetCluster"))["warnings"])
+        return [(each["numRequests"], each["failure"]["message"][:4]) for each in errors], len(requests), num_warnings
+
+    for router in replicas.routers:
+        await router.http.post("/v1/completions", json={"model": "m", "prompt": INVALID, "kv_namespace": "acme"})
+    await replicas.agree(read, ([(3, "says")], 3, 1))
 
 
 async def test_any_router_explains_a_request_by_its_request_id_or_response_id(replicas, capsys):

@@ -30,7 +30,8 @@ def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp
     assert re.search(r'^kvferry_fleet_lost_seconds_total\{cause="never_stored",.*seen_by="store"', metrics, re.MULTILINE)
 
     with open_dashboard(browser, cluster.url, view=None) as ui:
-        expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*Nothing.*\d%.*saved[\d.]+ [µm]?s"))
+        expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*Nothing"))
+        expect(ui.page.get_by_label("Savings")).to_contain_text(re.compile(r"\d%.*saved[\d.]+ [µm]?s"))
         expect(ui.row("Saved by caches", "Host memory")).to_contain_text(re.compile(rf"%{num_saved:,}[\d.]+ [µm]?s"))
         ui.click("All store lookups")
         expect(ui.row("Lost to misses", "never stored")).to_contain_text(re.compile(r"\d [µm]?s"))

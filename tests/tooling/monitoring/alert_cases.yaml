@@ -51,6 +51,56 @@ tests:
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryRequestErrors", job="bad"}', value: 1}]
 
+  - name: KvferryModelErrors
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_model_requests_total{job="bad", model="large", status="200"}', values: "0+6000x40"}
+      - {series: 'kvferry_model_requests_total{job="bad", model="small", status="200"}', values: "0+50x40"}
+      - {series: 'kvferry_model_requests_total{job="bad", model="small", status="429"}', values: "0+2x40"}
+      - {series: 'kvferry_model_requests_total{job="bad", model="small", status="503"}', values: "0+2x40"}
+      - {series: 'kvferry_model_requests_total{job="good", model="small", status="400"}', values: "0+60x40"}
+      - {series: 'kvferry_model_requests_total{job="good", model="small", status="499"}', values: "0+60x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job, model) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryModelErrors", job="bad", model="small"}', value: 1}]
+
+  - name: KvferryModelUnavailable
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_model_instances{job="bad", model="large", role="decode"}', values: "4x40"}
+      - {series: 'kvferry_model_instances{job="bad", model="small", role="decode"}', values: "1 0x40"}
+      - {series: 'kvferry_model_instances{job="bad", model="small", role="prefill"}', values: "1 0x40"}
+      - {series: 'kvferry_model_instances{job="good", model="small", role="decode", instance="a"}', values: "0x40"}
+      - {series: 'kvferry_model_instances{job="good", model="small", role="decode", instance="b"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job, model) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryModelUnavailable", job="bad", model="small"}', value: 1}]
+
+  - name: KvferryModelWithoutPrefill
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_model_instances{job="bad", model="small", role="decode"}', values: "1x40"}
+      - {series: 'kvferry_model_instances{job="bad", model="small", role="prefill"}', values: "1 0x40"}
+      - {series: 'kvferry_model_instances{job="good", model="small", role="decode"}', values: "1x40"}
+      - {series: 'kvferry_model_instances{job="good", model="small", role="prefill"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job, model) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryModelWithoutPrefill", job="bad", model="small"}', value: 1}]
+
+  - name: KvferryModelQueueing
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_queue_wait_seconds{job="bad", model="large"}', values: "0x40"}
+      - {series: 'kvferry_queue_wait_seconds{job="bad", model="small"}', values: "40x40"}
+      - {series: 'kvferry_queue_wait_seconds{job="good", model="small"}', values: "0x32 40x8"}
+    promql_expr_test:
+      - expr: count by (alertname, job, model) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryModelQueueing", job="bad", model="small"}', value: 1}]
+
   - name: KvferryWrongKv
     interval: 1m
     input_series:

@@ -32,9 +32,12 @@ export const toApiError = (error: unknown): ApiError => (error instanceof ApiErr
 /** Calls a method of AdminService. Rejects with an ApiError. */
 export async function call<M extends Method>(method: M, request: RequestOf<M>, key = apiKey.value): Promise<ResponseOf<M>> {
   if (/[^ -~]/.test(key)) throw new ApiError(401, "A key can contain only printable ASCII characters.");
-  const response = await fetch(`admin/api/${method}`, {
+  // A relative URL would inherit the password of a link such as https://user:password@host/admin, which fetch refuses.
+  const url = new URL(`admin/api/${method}`, location.origin + location.pathname);
+  const response = await fetch(url, {
     method: "POST",
-    headers: { "content-type": "application/json", ...(key && { authorization: `Bearer ${key}` }) },
+    // Authorization is left to a proxy in front, which may ask for a password of its own.
+    headers: { "content-type": "application/json", ...(key && { "x-kvferry-key": key }) },
     body: JSON.stringify(request),
     signal: AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => {

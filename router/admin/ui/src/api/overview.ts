@@ -3,10 +3,13 @@ import { useContext } from "preact/hooks";
 import type { Tone } from "../components/basics";
 import type { BlockCounts, GetClusterResponse, Instance, Link } from "./schema";
 
-/** Sums up whether the cluster works. A router that only observes KV stores is whole without being ready. */
+/** Sums up what clients get. A router that only observes KV stores is whole without being ready. */
 export function assessHealth(cluster: GetClusterResponse | undefined, instances: Instance[]): { label: string; tone: Tone } {
-  if (cluster?.whole && instances.every(({ state }) => state === "ready")) return { label: "Healthy", tone: "good" };
-  return { label: cluster?.ready || cluster?.whole ? "Degraded" : "Not serving", tone: "bad" };
+  if (!cluster?.ready && !cluster?.whole) return { label: "Not serving", tone: "bad" };
+  const felt = cluster.warnings.filter(({ affectsClients }) => affectsClients);
+  if (felt.some(({ severity }) => severity === "error")) return { label: "Failing", tone: "bad" };
+  const isWhole = cluster.whole && instances.every(({ state }) => state === "ready");
+  return isWhole && felt.length === 0 ? { label: "Healthy", tone: "good" } : { label: "Degraded", tone: "bad" };
 }
 
 /** The data that the shell polls once for all views. */

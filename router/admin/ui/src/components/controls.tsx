@@ -63,6 +63,22 @@ export function Segmented({
   );
 }
 
+/** A drop-down list that sets the URL parameter `param`. `options` has pairs of a value and its label. */
+export function Select({ label, param, options }: { label: string; param: string; options: [string, string][] }) {
+  const value = useParams()[param] ?? "";
+  const isListed = options.some(([option]) => option === value);
+  return (
+    <select aria-label={label} value={value} onChange={(event) => setParams({ [param]: event.currentTarget.value })}>
+      {options.map(([option, text]) => (
+        <option key={option} value={option}>
+          {text}
+        </option>
+      ))}
+      {!isListed && <option value={value}>{value}</option>}
+    </select>
+  );
+}
+
 /** A text box that sets the URL parameter `param`. */
 export function Filter({ label, param = "filter" }: { label: string; param?: string }) {
   const value = useParams()[param] ?? "";

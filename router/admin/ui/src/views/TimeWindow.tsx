@@ -1,8 +1,8 @@
 import type { ComponentChildren } from "preact";
 import { useQuery } from "../api/queries";
-import type { GetTimeSeriesResponse } from "../api/schema";
+import type { GetTimeSeriesResponse, TenantChoice } from "../api/schema";
 import { Name } from "../components/basics";
-import { Segmented } from "../components/controls";
+import { Segmented, Select } from "../components/controls";
 import { Loaded } from "../components/status";
 import { parseOption, useParams } from "../lib/route";
 
@@ -13,10 +13,18 @@ interface Props {
   children: (series: GetTimeSeriesResponse, windowLabel: string) => ComponentChildren;
 }
 
-/** Loads the time series for a window that the user selects. */
+function describeTenant({ label, tenant }: TenantChoice): [string, string] {
+  if (!tenant) return [label, label === "none" ? "(default)" : "(others)"];
+  return [label, tenant === label ? label : `${tenant} (${label})`];
+}
+
+/** Loads the time series for the window, model and tenant that the user selects. */
 export function TimeWindow({ title, children }: Props) {
   const seconds = parseOption(useParams().window, WINDOWS, "300");
-  const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds) }, { keepPrevious: true });
+  const { model, tenant } = useParams();
+  const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds), model, tenantLabel: tenant }, { keepPrevious: true });
+  const models = query.data?.models?.map((each): [string, string] => [each.model, each.model]) ?? [];
+  const tenants = query.data?.tenantChoices?.map(describeTenant) ?? [];
   return (
     <>
       <div class="row time-window">
@@ -25,6 +33,8 @@ export function TimeWindow({ title, children }: Props) {
           <Name text={query.data?.router ?? ""} />
         </span>
         <div class="tools">
+          <Select label="Filter by model" param="model" options={[["", "All models"], ...models]} />
+          <Select label="Filter by tenant" param="tenant" options={[["", "All tenants"], ...tenants]} />
           <Segmented label="Time window" param="window" options={WINDOWS} value={seconds} />
         </div>
       </div>

@@ -4,7 +4,6 @@ import { Chart, type ChartSpec } from "../../components/Chart";
 import { type Column, Table } from "../../components/Table";
 import { formatCode, formatCount, formatDuration, formatSentence } from "../../lib/format";
 import { TTFT_STAGES } from "../../lib/stages";
-import { TimeWindow } from "../TimeWindow";
 
 type Sample = Pick<TimeSample, "time" | "latency">;
 
@@ -66,33 +65,29 @@ function Plots({ series: { samples, stepSeconds, latency } }: { series: GetTimeS
   );
 }
 
-export function Latency() {
+export function Latency({ series, windowLabel }: { series: GetTimeSeriesResponse; windowLabel: string }) {
   return (
-    <TimeWindow title="Latency">
-      {(series, windowLabel) => (
-        <>
-          {series.latency?.ttft?.count ? (
-            <Plots series={series} />
-          ) : (
-            <div class="panel">
-              <Empty title={`No streamed requests finished in the last ${windowLabel}`}>
-                TTFT and TPOT need a streamed response. Requests that bypass kvferry's routers are not counted.
-              </Empty>
-            </div>
-          )}
-          {/* During a rollout, a router of an earlier release may respond without these fields. */}
-          {series.advice?.map((advice) => (
-            <Notice key={advice} tone="warn">
-              {advice}
-            </Notice>
-          ))}
-          {series.slowPaths?.length > 0 && (
-            <Panel title="Slow paths" note={`Requests that missed an optimization in the last ${windowLabel}`}>
-              <Table columns={COLUMNS} rows={series.slowPaths} getKey={({ metric, cause }) => `${metric} ${cause}`} />
-            </Panel>
-          )}
-        </>
+    <>
+      {series.latency?.ttft?.count ? (
+        <Plots series={series} />
+      ) : (
+        <div class="panel">
+          <Empty title={`No streamed requests finished in the last ${windowLabel}`}>
+            TTFT and TPOT need a streamed response. Requests that bypass kvferry's routers are not counted.
+          </Empty>
+        </div>
       )}
-    </TimeWindow>
+      {/* During a rollout, a router of an earlier release may respond without these fields. */}
+      {series.advice?.map((advice) => (
+        <Notice key={advice} tone="warn">
+          {advice}
+        </Notice>
+      ))}
+      {series.slowPaths?.length > 0 && (
+        <Panel title="Slow paths" note={`Requests that missed an optimization in the last ${windowLabel}`}>
+          <Table columns={COLUMNS} rows={series.slowPaths} getKey={({ metric, cause }) => `${metric} ${cause}`} />
+        </Panel>
+      )}
+    </>
   );
 }

@@ -1,15 +1,17 @@
 import { useOverview } from "../../api/overview";
 import { useQuery } from "../../api/queries";
-import type { GetSavingsResponse } from "../../api/schema";
+import type { GetSavingsResponse, GetTimeSeriesResponse } from "../../api/schema";
 import { Empty, Notice, Panel, Stat } from "../../components/basics";
 import { Segmented } from "../../components/controls";
 import { Loaded } from "../../components/status";
 import { formatCompact, formatPercent, pluralize } from "../../lib/format";
 import { parseOption, useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
+import { TimeWindow } from "../TimeWindow";
 import { Latency } from "./Latency";
 import { countTokens, formatTotalTime, Shares } from "./Shares";
 import { SizePlot } from "./SizePlot";
+import { Traffic, TrafficStats } from "./Traffic";
 
 const SOURCES: Record<string, string> = {
   engine: "Engine cache",
@@ -20,18 +22,27 @@ const SOURCES: Record<string, string> = {
 };
 const VIEWPOINTS = { router: "Routed requests", store: "All store lookups" };
 
-function Headline({ savings }: { savings: GetSavingsResponse }) {
+function Headline({ series }: { series: GetTimeSeriesResponse }) {
   const { instances, health, numProblems } = useOverview();
   const numReady = instances.filter(({ state }) => state === "ready").length;
-  const [numSaved, numTokens] = [countTokens(savings.saved), Number(savings.numPromptTokens)];
   return (
     <dl class="panel stats" aria-label="Summary">
-      <Stat label="Status" detail={`${numReady} of ${pluralize(instances.length, "instance")} ready`}>
+      <Stat label="Status" detail={`${numReady} of ${instances.length} ready`}>
         {health.label}
       </Stat>
-      <Stat label="Needs attention" detail={numProblems > 0 && "listed above"}>
+      <Stat label="Needs attention" detail={numProblems > 0 && "above"}>
         {numProblems > 0 ? pluralize(numProblems, "problem") : "Nothing"}
       </Stat>
+      <TrafficStats series={series} />
+    </dl>
+  );
+}
+
+function SavingsHeadline({ savings }: { savings: GetSavingsResponse }) {
+  const numSaved = countTokens(savings.saved);
+  const numTokens = Number(savings.numPromptTokens);
+  return (
+    <dl class="panel stats" aria-label="Savings">
       <Stat label="Cache hit ratio" detail={`of ${formatCompact(numTokens)} prompt tokens`}>
         {formatPercent(numSaved / numTokens)}
       </Stat>
@@ -65,7 +76,7 @@ function Misses({ savings: { requestMisses, storeMisses } }: { savings: GetSavin
   );
 }
 
-export function OverviewView() {
+function Caches() {
   const { instances } = useOverview();
   const query = useQuery("GetSavings", {});
   if (instances.length === 0)
@@ -78,8 +89,11 @@ export function OverviewView() {
     <Loaded query={query}>
       {(savings) => (
         <>
-          <Headline savings={savings} />
-          <Latency />
+          <div class="row">
+            <h2>Caches</h2>
+            <span class="muted">All models and tenants</span>
+          </div>
+          <SavingsHeadline savings={savings} />
           <div class="halves">
             <Panel title="Saved by caches" note="Whichever router sent the requests">
               <Shares
@@ -103,5 +117,23 @@ export function OverviewView() {
         </>
       )}
     </Loaded>
+  );
+}
+
+export function OverviewView() {
+  const { instances } = useOverview();
+  return (
+    <>
+      <TimeWindow title="Requests">
+        {(series, windowLabel) => (
+          <>
+            <Headline series={series} />
+            <Traffic series={series} windowLabel={windowLabel} />
+            {instances.length > 0 && <Latency series={series} windowLabel={windowLabel} />}
+          </>
+        )}
+      </TimeWindow>
+      <Caches />
+    </>
   );
 }

@@ -76,14 +76,17 @@ function Misses({ request, descriptions }: { request: RequestRecord; description
 }
 
 function Summary({ request, descriptions }: { request: RequestRecord; descriptions: Record<string, string> }) {
-  const { routing, ttftSeconds, numPromptTokens, numOutputTokens } = request;
+  const { failure, routing, ttftSeconds, numPromptTokens, numOutputTokens } = request;
   const transferBytes = Number(request.transferBytes);
   return (
     <>
+      {failure && <Notice tone="bad">{formatSentence(failure.message)}</Notice>}
       <dl class="facts">
         <Fact label="Outcome">
           <State state={request.outcome} />
         </Fact>
+        {failure && <Fact label="Status">{failure.status}</Fact>}
+        {failure?.limit && <Fact label="Limit">{failure.limit}</Fact>}
         <Fact label="Duration">{formatDuration(request.durationSeconds)}</Fact>
         <Fact label="TTFT">{ttftSeconds === undefined ? MISSING : formatDuration(ttftSeconds)}</Fact>
         <Fact label="Attempts">{request.numAttempts}</Fact>

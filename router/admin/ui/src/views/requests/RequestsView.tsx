@@ -32,6 +32,7 @@ function createColumns(requests: RequestRecord[]): Column<RequestRecord>[] {
       ),
     },
     { title: "Outcome", render: ({ outcome }) => <State state={outcome} /> },
+    { title: "Model", isSecondary: true, render: ({ model }) => <Name text={model || MISSING} /> },
     { title: "Tenant", isSecondary: true, render: ({ tenant }) => <Name text={formatTenant(tenant)} /> },
     { title: "Route", isSecondary: true, render: (request) => <Name text={formatRoute(request)} /> },
     {
@@ -54,9 +55,14 @@ function createColumns(requests: RequestRecord[]): Column<RequestRecord>[] {
     },
     { title: "Duration", kind: "number", render: ({ durationSeconds }) => formatDuration(durationSeconds) },
     {
-      title: "Stages",
+      title: "Stages or error",
       kind: "wide",
-      render: (each) => <Timeline stages={each.stages} seconds={maxSeconds} firstToken={each.ttftSeconds} />,
+      render: (each) =>
+        each.failure ? (
+          <Name text={each.failure.limit || each.failure.message} />
+        ) : (
+          <Timeline stages={each.stages} seconds={maxSeconds} firstToken={each.ttftSeconds} />
+        ),
     },
   ];
 }
@@ -81,11 +87,18 @@ function OpenById() {
 }
 
 export function RequestsView() {
-  const { id, instance, failed, order } = useParams();
+  const { id, instance, failed, order, model, tenant } = useParams();
   const orderBy = parseOption(order, ORDERS, "recent");
-  const query = usePagedQuery("ListRequests", { pageSize: 20, instance, failedOnly: Boolean(failed), orderBy });
+  const query = usePagedQuery("ListRequests", {
+    pageSize: 20,
+    instance,
+    model,
+    tenantLabel: tenant,
+    failedOnly: Boolean(failed),
+    orderBy,
+  });
   const empty =
-    instance || failed ? (
+    instance || failed || model || tenant ? (
       <Empty title="No request matches the filters" />
     ) : (
       <Empty title="No requests yet">
@@ -100,6 +113,8 @@ export function RequestsView() {
         tools={
           <>
             <ActiveFilter param="instance" />
+            <ActiveFilter param="model" />
+            <ActiveFilter param="tenant" />
             <Segmented label="Order" param="order" options={ORDERS} value={orderBy} />
             <Toggle label="Failed only" param="failed" />
             <OpenById />

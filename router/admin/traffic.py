@@ -1,0 +1,170 @@
+"""What the clients of all routers get, by model and tenant: request rates, errors, queues and the pressure behind them."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import NamedTuple
+
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.client_health import RECENT_SECONDS, Queue, describe_absence, list_failure_warnings, list_queue_warnings
+from kvferry.router.admin.requests import FinishedRequest
+from kvferry.router.admin.series import ErrorCause, TimeSeries
+from kvferry.router.admission.pressure import Pressure, measure_pressure
+from kvferry.router.api.accounting import Accounting
+from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account, find_base_model
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.shared.state import HOUR
+
+_QUEUE_REPORT_SECONDS = 5.0
+_MAX_ENTRIES = 1024
+
+
+class _Example(NamedTuple):
+    """The latest request of one tenant that failed for one cause."""
+
+    time: float
+    cause: ErrorCause
+    tenant: str
+    request_id: str
+    message: str
+
+
+class Traffic:
+    """Adds the present state to the time series. Call :meth:`track` about every second."""
+
+    def __init__(self, cluster: Cluster, accounting: Accounting, series: TimeSeries) -> None:
+        self._cluster = cluster
+        self._accounting = accounting
+        self._series = series
+        self._queues = cluster.shared.add_topic("queues", dict[Account, Queue], _QUEUE_REPORT_SECONDS, _MAX_ENTRIES)  # By router.
+        self._examples = cluster.shared.add_topic("failures", _Example, HOUR, _MAX_ENTRIES)
+        self._tenant_names = cluster.shared.add_topic("tenant-names", str, 2 * HOUR, _MAX_ENTRIES)  # By label.
+        self._own_queues: dict[Account, Queue] = {}
+        self._busy_since: dict[str, float] = {}
+        self._tracked_at = cluster.clock.now()
+
+    def add(self, request: FinishedRequest) -> None:
+        self._series.add(request)
+        tenant = request.account.tenant
+        self._note_name(tenant, request.tenant)
+        if request.failure:
+            cause = ErrorCause.of(request, request.failure)
+            example = _Example(request.time + request.seconds, cause, tenant, request.id, request.failure.message)
+            self._examples.put("/".join(map(str, (tenant, *cause))), example)
+
+    def track(self) -> None:
+        """Measure this router's queues, and add them to the series and to the shared state."""
+        now = self._cluster.clock.now()
+        arrivals = self._list_arrivals()
+        self._busy_since = {model: self._busy_since.get(model, now) for model, _ in arrivals}
+        queues = {}
+        for account, times in arrivals.items():
+            oldest = min(times)
+            queues[account] = Queue(len(times), now - oldest, now - min(oldest, self._busy_since[account.model]))
+            self._series.add_waiting(account, len(times) * (now - self._tracked_at), time.time())
+        if queues or self._own_queues:
+            self._queues.put(self._cluster.shared.router_id, queues)
+        self._own_queues = queues
+        self._tracked_at = now
+
+    def describe(self, request: pb.GetTimeSeriesRequest) -> pb.GetTimeSeriesResponse:
+        self.track()
+        tenant = request.tenant_label
+        response = self._series.sample(request.window_seconds, time.time(), request.model, tenant)
+        examples = {each.cause: each for each in sorted(self._examples.read().values()) if tenant in ("", each.tenant)}
+        for error in response.errors:
+            if example := examples.get(ErrorCause(error.model, error.failure.status, error.outcome, error.failure.limit)):
+                error.request_id = example.request_id
+                error.failure.message = example.message
+        self._add_loads(response, tenant)
+        for label, name in sorted(self._tenant_names.read().items()):
+            response.tenant_choices.add(label=label, tenant=name)
+        return response
+
+    def list_warnings(self) -> list[pb.ClusterWarning]:
+        self.track()
+        queues = self._sum_queues("")
+        pressures = self._measure_pressure() if queues else {}
+        roles = {model: "prefill" if each.prefill > each.decode else "decode" for model, each in pressures.items()}
+        models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
+        absences = map(describe_absence, self._list_absent())
+        return [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
+
+    def update_gauges(self) -> None:
+        self.track()
+        instances = self._cluster.metrics.gauge("model_instances")
+        waits = self._cluster.metrics.gauge("queue_wait_seconds")
+        instances.clear()
+        waits.clear()
+        for model, counts in self._count_ready().items():
+            for role, count in counts.items():
+                instances.labels(model, role).set(count)
+            seconds = [queue.wait_seconds for account, queue in self._own_queues.items() if account.model == model]
+            waits.labels(model).set(max(seconds, default=0))
+
+    def _add_loads(self, response: pb.GetTimeSeriesResponse, tenant: str) -> None:
+        queues = self._sum_queues(tenant)
+        pressures = self._measure_pressure()
+        ready = self._count_ready()
+        for model in (ready.keys() | queues.keys()) - {each.model for each in response.models}:
+            response.models.add(model=model)
+        response.models.sort(key=lambda each: each.model)
+        for row in response.models:
+            queue = queues.get(row.model, Queue())
+            row.num_queued = queue.num_requests
+            row.longest_wait_seconds = queue.wait_seconds
+            if counts := ready.get(row.model):
+                row.num_prefill_instances = counts["prefill"]
+                row.num_decode_instances = counts["decode"]
+            if pressure := pressures.get(row.model):
+                row.prefill_pressure = pressure.prefill
+                row.decode_pressure = pressure.decode
+
+    def _list_arrivals(self) -> dict[Account, list[float]]:
+        """Return when each of this router's waiting requests arrived."""
+        by_name = defaultdict[tuple[str, str], list[float]](list)
+        for entry, lane in self._cluster.gate.controller.waiting.items():
+            by_name[lane.model, entry.tenant].append(entry.arrived)
+        arrivals = defaultdict[Account, list[float]](list)
+        for (model, name), times in by_name.items():
+            account = self._accounting.accounts.get(find_base_model(self._cluster.registry, model), name)
+            arrivals[account] += times
+            self._note_name(account.tenant, name)
+        return arrivals
+
+    def _note_name(self, label: str, name: str) -> None:
+        if self._tenant_names.get_seconds_left(label) < HOUR:
+            self._tenant_names.put(label, "" if label in (NO_TENANT, OTHER_TENANTS) else name)
+
+    def _sum_queues(self, tenant: str) -> dict[str, Queue]:
+        """Return the queue of each model on all routers, for one tenant label or for all."""
+        total: dict[str, Queue] = {}
+        for queues in self._queues.read().values():
+            for account, queue in queues.items():
+                if tenant in ("", account.tenant):
+                    total[account.model] = queue.join(total.get(account.model, Queue()))
+        return total
+
+    def _measure_pressure(self) -> dict[str, Pressure]:
+        cluster = self._cluster
+        pressures = measure_pressure(cluster.scheduler, cluster.gate.controller, cluster.clock.now(), cluster.peers.sum_work())
+        return {model or UNKNOWN_MODEL: each for model, each in pressures.items()}
+
+    def _list_absent(self) -> list[str]:
+        """Return the base models that have no instance left."""
+        registry = self._cluster.registry
+        bases = {known.base for known in registry.known_models.values()}
+        return sorted(model for model in bases if registry.is_absent(model) and not registry.has_instances(model))
+
+    def _count_ready(self) -> dict[str, dict[str, int]]:
+        """Return the ready instances of each base model by role, also for the models that have lost all of theirs."""
+        registry = self._cluster.registry
+        counts = {model: {"prefill": 0, "decode": 0} for model in self._list_absent()}
+        for record in registry.records.values():
+            instance = record.instance
+            if instance.models[0] or record.is_ready:  # An engine that is still loading has not named its model.
+                roles = counts.setdefault(instance.models[0] or UNKNOWN_MODEL, {"prefill": 0, "decode": 0})
+                roles["prefill"] += record.is_ready and instance.role.prefills
+                roles["decode"] += record.is_ready and instance.role.decodes
+        return counts

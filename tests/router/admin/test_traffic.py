@@ -1,0 +1,144 @@
+"""Health, errors and queues as clients get them, by model and tenant."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from kvferry.keys import namespace_label
+from kvferry.router.admin.client_health import RECENT_SECONDS, list_failure_warnings
+from kvferry.router.admin.requests import FinishedRequest
+from kvferry.router.admin.series import TimeSeries
+from kvferry.router.api.failures import Failure
+from kvferry.router.api.labels import Account
+from tests.fakes.cluster import eventually
+from tests.fakes.vllm import INVALID, vllm_cluster
+
+KEY = "test-admin-key-0123456789"
+SERVERS = [{"models": ("m",)}, {"models": ("n",)}]
+ACME = namespace_label("acme")
+
+
+async def call(router, method, key=KEY, **body):
+    response = await router.http.post(f"/admin/api/{method}", json=body, headers={"x-kvferry-key": key})
+    return response.raise_for_status().json()
+
+
+async def list_felt(router):
+    return [each for each in (await call(router, "GetCluster"))["warnings"] if each["affectsClients"]]
+
+
+@contextlib.asynccontextmanager
+async def two_models(**options):
+    async with vllm_cluster(SERVERS, SERVERS, admin_key=KEY, **options) as router:
+        await router.until(lambda body: body["whole"])
+        yield router
+
+
+@contextlib.asynccontextmanager
+async def occupied(router, num_waiting=0):
+    """Keep one request of the model m running, and some of the tenant acme waiting."""
+    hold = router.decode[0].hold = asyncio.Event()
+    router.http.timeout = None
+    tasks = [asyncio.create_task(router.ask())]
+    await eventually(lambda: router.decode[0].asked, "a request runs")
+    tasks += [asyncio.create_task(router.ask(kv_namespace="acme")) for _ in range(num_waiting)]
+    await eventually(lambda: len(router.cluster.router.cluster.gate.controller.waiting) == num_waiting, "the others wait")
+    try:
+        yield
+    finally:
+        hold.set()
+        await asyncio.gather(*tasks)
+
+
+async def test_rejections_need_attention_and_show_their_model_tenant_and_limit():
+    async with two_models(max_requests=1, max_queue=0) as router:
+        await router.ask(model="n")
+        async with occupied(router):
+            for _ in range(15):
+                body = {"prompt": "the fox", "model": "m"}
+                refusal = await router.http.post("/v1/completions", json=body, headers={"x-kvferry-namespace": "acme"})
+        [warning] = await list_felt(router)
+        assert warning["severity"] == "error"
+        assert warning["message"].startswith("94% of the recent requests for model m failed: 15 of 16 got status 429 (--max-")
+
+        series = await call(router, "GetTimeSeries", key="")
+        assert [(each["model"], each["numRequests"], each["numFailed"]) for each in series["models"]] == [
+            ("m", 16, 15),
+            ("n", 1, 0),
+        ]
+        assert "acme" not in str(series)
+        [error] = series["errors"]
+        request = (await call(router, "ExplainRequest", requestId=error["requestId"]))["request"]
+        assert (request["model"], request["tenant"], request["failure"]) == ("m", "acme", error["failure"])
+        assert error["failure"]["message"] == refusal.json()["error"]["message"]
+        for selection, count in (({"model": "n"}, 0), ({"tenantLabel": "none"}, 0), ({"model": "m", "tenantLabel": ACME}, 15)):
+            assert sum(each["numRequests"] for each in (await call(router, "GetTimeSeries", **selection))["errors"]) == count
+            assert len((await call(router, "ListRequests", failedOnly=True, **selection))["requests"]) == count
+
+
+async def test_request_that_is_refused_unread_shows_a_model_that_follows_its_prompt(monkeypatch):
+    monkeypatch.setattr("kvferry.router.api.failures._SKIM_SECONDS", 20)
+    async with two_models(max_body_bytes=1000) as router:
+        await router.http.post("/v1/completions", json={"prompt": '"model": "m" ' * 30_000, "model": "n"})
+        [request] = (await call(router, "ListRequests", model="n"))["requests"]
+        assert (request["failure"]["status"], request["failure"]["limit"]) == (413, "--max-body-bytes")
+
+
+async def test_engine_errors_are_shown_without_the_request_that_they_quote():
+    async with two_models() as router:
+        for server in (*router.prefill, *router.decode):
+            server.message = "Model 'm' can't open 'cat.png': {'input': 'the secret prompt'}"
+        await router.ask(prompt=INVALID)
+        for key, rest in ((KEY, "'cat.png': {…"), ("", "… Only admins can see the rest.")):
+            [request] = (await call(router, "ListRequests", key=key))["requests"]
+            [error] = (await call(router, "GetTimeSeries", key=key))["errors"]
+            assert request["failure"] == error["failure"]
+            assert (error["failure"]["status"], error["failure"]["message"].partition("can't open ")[2]) == (500, rest)
+
+
+async def test_lasting_queue_needs_attention_before_any_request_has_finished(monkeypatch):
+    async with two_models(max_requests=1, max_queue=8) as router:
+        traffic = router.cluster.router.admin.traffic
+        async with occupied(router, num_waiting=3):
+            assert traffic.list_warnings() == []
+            monkeypatch.setattr("kvferry.router.admin.client_health._LASTING_SECONDS", 0)
+            [warning] = await list_felt(router)
+            assert "The queue has 3 requests" in warning["message"]
+            assert await router.counted('queue_wait_seconds{model="m"}') > 0
+            for label, count in ((ACME, 3), ("none", 0)):
+                series = await call(router, "GetTimeSeries", tenantLabel=label)
+                assert [each["numQueued"] for each in series["models"]] == [count, 0]
+                assert any(each["numQueued"] for each in series["samples"]) == bool(count)
+            assert {"label": ACME, "tenant": "acme"} in series["tenantChoices"]
+        assert traffic.list_warnings() == []
+
+
+async def test_model_without_instances_needs_attention():
+    async with two_models(expected_models=("lost",)) as router:
+        assert (await router.ask(model="lost")).status_code == 503
+        assert [(each["model"], each["severity"]) for each in await list_felt(router)] == [("lost", "error")]
+        assert await router.counted('model_requests_total{model="lost",outcome="no_workers",status="503",tenant="none"}') == 1
+        assert 'kvferry_model_instances{model="lost",role="decode"} 0.0' in await router.cluster.metrics()
+
+
+@pytest.mark.parametrize(
+    ("account", "status", "count", "age", "expected"),
+    [
+        (Account("n"), 502, 3, 0, ["100% of the recent requests for model n"]),
+        (Account("m", ACME), 429, 3, 0, [f"100% of the recent requests of tenant {ACME} for model m"]),
+        (Account("m"), 503, 25, 0, ["20% of the recent requests for model m"]),
+        (Account("m"), 503, 3, 0, []),
+        (Account("n"), 503, 2, 0, []),
+        (Account("m"), 400, 100, 0, []),
+        (Account("m"), 503, 100, 70, []),
+    ],
+)
+def test_which_failures_need_attention_beside_a_hundred_successes(account, status, count, age, expected):
+    series = TimeSeries(started=0)
+    for _ in range(count):
+        series.add(FinishedRequest("r", 1000 - age, 0, 0, "", "", "", "refused", account=account, failure=Failure(status, "")))
+    for _ in range(100):
+        series.add(FinishedRequest("r", 1000, 0, 0, "", "", "", "ok", account=Account("m")))
+    warnings = list_failure_warnings(*series.count_outcomes(1000 - RECENT_SECONDS))
+    assert [each.message.partition(" failed")[0] for each in warnings] == expected
