@@ -4,7 +4,7 @@ UI_READY := $(UI)/node_modules/.package-lock.json
 
 PACKAGES.ui := $(if $(shell command -v npm),,nodejs npm)
 PACKAGES.lint-ui := $(PACKAGES.ui)
-PACKAGES.test-ui := $(PACKAGES.ui) chromium
+PACKAGES.test-ui := $(PACKAGES.ui) chromium nginx
 PACKAGES.test-vllm += chromium
 PACKAGES.system-packages += $(PACKAGES.test-ui)
 

@@ -8,7 +8,7 @@ import logging
 import socket
 from functools import partial
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from kvferry.clock import SystemClock
@@ -64,6 +64,7 @@ class Router:
         self.admin = AdminService(config, self._admission, self.backend, self.authenticator.get_audit_key)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.stop_seconds
+        self._keep_alive_seconds = config.keep_alive_timeout
         self._stopping = asyncio.Event()
         cors = Cors(config.allowed_origins)
         preflight = [cors.answer_preflight] if config.allowed_origins else []
@@ -110,7 +111,7 @@ class Router:
         runner = web.AppRunner(self.application, handler_cancellation=True, shutdown_timeout=_ABORT_SECONDS)
         await runner.setup()
         await self.cluster.shared.sync_now()  # The first request must already avoid suspended pairs.
-        site = ClientSite(runner, listener, self._tls)
+        site = ClientSite(runner, listener, self._tls, self._keep_alive_seconds)
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self.watch_cluster())
             try:
@@ -174,12 +175,15 @@ class Router:
         await self.admin.update_savings_in_slices(await self.admin.fleet.group_in_slices(pools))
         await asyncio.sleep(0)
         self.cluster.gate.update_gauges(self.cluster.peers.sum_work())
+        self.admin.traffic.update_gauges()
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
         await asyncio.sleep(0)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
         await asyncio.sleep(0)
         own_metrics = generate_latest(self.cluster.metrics.registry)
         response = web.StreamResponse(headers={"content-type": CONTENT_TYPE_LATEST})
+        if request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
+            response.force_close()
         if request.method == "HEAD":
             return response
         with contextlib.suppress(ConnectionError):

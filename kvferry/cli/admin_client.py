@@ -7,13 +7,17 @@ so the caller needs access to their control ports, which tenants do not have.
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import itertools
 import json
+import netrc
+import os
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
@@ -92,7 +96,7 @@ class RouterApi:
         self._url = url.removesuffix("/admin")
         try:
             key = parse_secret(read_file(options.admin_key_file)) if options.admin_key_file else options.admin_key
-            self._headers = {"authorization": f"Bearer {check_key(key)}"} if key else {}
+            self._headers = _build_credentials(url, key and check_key(key))
         except ValueError as error:
             source = f" in {options.admin_key_file}" if options.admin_key_file else ""
             raise ConfigError(f"cannot use the admin key{source}", why=str(error)) from None
@@ -145,10 +149,23 @@ class RouterApi:
                 raise error_class(read_reason(body["reason"]))(body["message"], hint=body["hint"])
             why = str(body["error"]["message"])
         except (ValueError, KeyError, TypeError):
+            if status == 401:
+                hint = "Put its login and password for this host into ~/.netrc, or into the file that NETRC names."
+                raise UnauthenticatedError(f"a proxy at {self._url} refused the call", hint=hint) from None
             why = "the server is not a compatible kvferry router"
         if status in (401, 403):
             raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Check --admin-key-file.")
         raise ProtocolError(f"{self._url}{path} failed", why=why)
+
+
+def _build_credentials(url: str, key: str) -> dict[str, str]:
+    """Return the headers with the router's key, and with the password of a proxy if the netrc file names the URL's host."""
+    try:
+        login, _, password = netrc.netrc(os.environ.get("NETRC")).hosts[urlsplit(url).hostname or ""]
+    except (OSError, ValueError, KeyError, netrc.NetrcParseError):
+        return {"authorization": f"Bearer {key}"} if key else {}
+    basic = base64.b64encode(f"{login}:{password}".encode()).decode()
+    return {"authorization": f"Basic {basic}"} | ({"x-kvferry-key": key} if key else {})
 
 
 @contextlib.asynccontextmanager

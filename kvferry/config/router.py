@@ -27,6 +27,9 @@ from kvferry.config.common import (
 
 _file_option = partial(option, None, group="security", metavar="FILE")
 
+# Load balancers keep idle connections for up to about an hour. A request that is sent while the router closes one is lost.
+KEEP_ALIVE_TIMEOUT_SECONDS = 4200.0
+
 
 def _parse_keep_alive(text: str) -> float:
     seconds = parse_timeout(text)
@@ -92,12 +95,19 @@ class RouterConfig(AdmissionOptions):
         metavar="DURATION",
         default_text="--request-timeout if set, else 120s",
     )
-    sse_keep_alive: float = http_option(
-        0.0,
+    sse_keep_alive: float | None = http_option(
+        None,
         "Send an SSE comment whenever a vLLM or SGLang stream has been silent for this long, also before its first token. "
-        "The first comment commits the response to status 200, so later refusals become error events. 0 or none sends none.",
+        "The first one commits the response to status 200, so later refusals become error events. 0 or none sends nothing.",
         _parse_keep_alive,
         metavar="DURATION",
+        default_text="45s, with a blank line for the comment",
+    )
+    keep_alive_timeout: float = http_option(
+        KEEP_ALIVE_TIMEOUT_SECONDS,
+        "How long a client's connection stays open between requests. Keep it above the idle timeout of a load balancer in front.",
+        parse_duration,
+        positive=True,
     )
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
     max_inflight_bytes: int = http_option(

@@ -22,14 +22,13 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from kvferry.common import open_files
+from kvferry.config.router import KEEP_ALIVE_TIMEOUT_SECONDS
 from kvferry.router.api.errors import plain_error_response
 
 __all__ = ["ClientConnection", "ClientSite", "count_max_requests"]
 
 log = logging.getLogger(__name__)
 
-# Longer than the 60 s for which load balancers keep idle connections. A request sent while the router closes one is lost.
-_KEEPALIVE_SECONDS = 75
 _MAX_HEADER_BYTES = 64 << 10
 _BACKLOG = 1024
 _PAUSE_SECONDS = 0.02
@@ -63,9 +62,16 @@ class ClientSite(web.BaseSite):
     At the connection limit, new connections wait in the kernel's backlog until others have ended or idle ones were closed.
     """
 
-    def __init__(self, runner: web.AppRunner, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
+    def __init__(
+        self,
+        runner: web.AppRunner,
+        listener: socket.socket,
+        tls: ssl.SSLContext | None,
+        keep_alive_seconds: float = KEEP_ALIVE_TIMEOUT_SECONDS,
+    ) -> None:
         super().__init__(runner)
         self._tls = tls
+        self._keep_alive_seconds = keep_alive_seconds
         self._loop = asyncio.get_running_loop()
         self._listener = listener
         self._max_connections = open_files.count_usable() * 4 // 10
@@ -135,7 +141,7 @@ class ClientSite(web.BaseSite):
             except OSError as error:
                 self._pause(error.strerror or str(error))
                 return
-            connection = ClientConnection(self._http, self._pool)
+            connection = ClientConnection(self._http, self._pool, self._keep_alive_seconds)
             self._pool.add(connection, sock)
             self._handshakes.add(task := self._loop.create_task(self._connect(connection, sock)))
             task.add_done_callback(self._handshakes.discard)
@@ -220,13 +226,13 @@ class ClientConnection(web.RequestHandler):
 
     recall: Callable[[], None] | None = None
 
-    def __init__(self, server: web.Server, pool: _Pool) -> None:
+    def __init__(self, server: web.Server, pool: _Pool, keep_alive_seconds: float = KEEP_ALIVE_TIMEOUT_SECONDS) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(
             server,
             loop=loop,
             access_log=None,  # type: ignore[arg-type]
-            keepalive_timeout=_KEEPALIVE_SECONDS,
+            keepalive_timeout=keep_alive_seconds,
             max_field_size=_MAX_HEADER_BYTES,
         )
         self._pool = pool

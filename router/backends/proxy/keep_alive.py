@@ -1,37 +1,65 @@
-"""Adds SSE comments to a silent stream, because load balancers close connections that stay idle."""
+"""Writes to a silent stream, because proxies end a response that stays idle, as it does while its request is queued.
+
+The first write commits the response to status 200, after which an SDK no longer retries a failure. So the default comes as late
+as the usual timeout of 60 s allows. It is a blank line, because ``vllm bench serve`` loses the events that follow a comment.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing, suppress
+import contextlib
+from typing import Any
 
-__all__ = ["KEEP_ALIVE", "add_keep_alives"]
+from kvferry.router.api.exchange import Exchange
+from kvferry.router.request.dispatch import Run
+
+__all__ = ["KEEP_ALIVE"]
 
 KEEP_ALIVE = b": keep-alive\n\n"
 
+_BLANK_LINE = b"\n\n"
+_DEFAULT_SECONDS = 45.0
 
-async def add_keep_alives(
-    outputs: AsyncGenerator[bytes, None], seconds: float, count_silence: Callable[[], float]
-) -> AsyncGenerator[bytes, None]:
-    """Yield ``outputs``, and :data:`KEEP_ALIVE` after every ``seconds`` without one.
 
-    ``count_silence`` returns the time since the last token, which may have gone straight to the client.
+class KeepAlive:
+    """Keeps a stream alive within an ``async with`` block. Until the stream falls silent, that costs only a timer.
+
+    Attributes:
+        is_paused: Set while the relay writes, which it may do in several parts.
     """
-    async with aclosing(outputs):
-        while True:
-            pending = asyncio.ensure_future(anext(outputs, None))
-            timeout = seconds
-            try:
-                while not (await asyncio.wait({pending}, timeout=timeout))[0]:
-                    if (timeout := seconds - count_silence()) <= 0:
-                        timeout = seconds
-                        yield KEEP_ALIVE
-            except BaseException:
-                pending.cancel()
-                with suppress(Exception, asyncio.CancelledError):  # Its own failure no longer matters.
-                    await pending
-                raise
-            if (output := pending.result()) is None:
-                return
-            yield output
+
+    def __init__(self, exchange: Exchange, run: Run[Any], *, is_stream: bool) -> None:
+        configured = exchange.keep_alive_seconds if is_stream else 0.0
+        self.is_paused = False
+        self._seconds = _DEFAULT_SECONDS if configured is None else configured
+        self._payload = _BLANK_LINE if configured is None else KEEP_ALIVE
+        self._exchange = exchange
+        self._run = run
+        self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> None:
+        if self._seconds:
+            self._schedule(self._seconds)
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._pending:
+            self._pending.cancel()
+            self._pending = None
+
+    def _schedule(self, seconds: float) -> None:
+        self._pending = asyncio.get_running_loop().call_later(seconds, self._start_check)
+
+    def _start_check(self) -> None:
+        self._pending = asyncio.create_task(self._check())
+
+    async def _check(self) -> None:
+        self._run.recall()  # Nothing may be written while a thread of the native relay has the connection.
+        seconds_left = self._seconds - self._run.count_silence()
+        transport = self._exchange.request.transport
+        if seconds_left <= 0 and not self.is_paused and transport and not transport.get_write_buffer_size():
+            # With an empty buffer neither call suspends, so the relay cannot write in between.
+            with contextlib.suppress(ConnectionError):
+                if not self._exchange.response.prepared:
+                    await self._exchange.start_stream()
+                await self._exchange.response.write(self._payload)
+        self._schedule(seconds_left if seconds_left > 0 else self._seconds)

@@ -18,7 +18,7 @@ from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
-from kvferry.router.backends.proxy.keep_alive import KEEP_ALIVE, add_keep_alives
+from kvferry.router.backends.proxy.keep_alive import KeepAlive
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.fleet.blame import EngineError
@@ -27,6 +27,7 @@ __all__ = ["adopt_request_id", "build_headers", "serve"]
 
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]{1,200})"')
+_MAX_MODEL_CHARS = 256
 _MAX_ID_OFFSET = 1024
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _GENERATING_PATHS = (*COMPLETION_PATHS, "/v1/messages", "/v1/responses", "/generate", "/inference/v1/generate")
@@ -47,6 +48,12 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     """
     if _LOGGABLE.fullmatch(model := str(request.call.body.get("model", ""))):
         exchange.log_fields["model"] = model
+    if (
+        request.model != exchange.log_fields.get("model")
+        and 0 < len(request.model) <= _MAX_MODEL_CHARS
+        and request.model.isprintable()
+    ):
+        exchange.log_fields["served_model"] = request.model
     if request.call.path in _GENERATING_PATHS:
         request.encoded = encode_messages(request.call.body)
         await request.track_misses(exchange.tenant)
@@ -58,8 +65,11 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     except (InvalidRequestError, EngineError) as error:
         if request.refusal is None:
             raise
+        refusal = type(error)(find_message(request.refusal) or error.what, where=error.where)
         if exchange.response.prepared:  # A keep-alive has sent status 200, so the reason goes into an error event.
-            raise type(error)(find_message(request.refusal) or error.what, where=error.where) from None
+            raise refusal from None
+        if request.status < 400:  # The engine refused with an error event.
+            exchange.error = refusal
         exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")
     finally:
         if request.native:
@@ -94,20 +104,11 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
         if b'"sequence_number"' in events:
             exchange.last_events = events
 
-    def count_silence() -> float:
-        request.run.recall()  # The comment must not be written while a thread has the connection.
-        return request.run.count_silence()
-
     outputs = edited or request.run.pieces()
-    if exchange.keep_alive_seconds and is_set(request.call.body, "stream"):
-        outputs = add_keep_alives(outputs, exchange.keep_alive_seconds, count_silence)
-    async with contextlib.aclosing(outputs):
+    keep_alive = KeepAlive(exchange, request.run, is_stream=is_set(request.call.body, "stream"))
+    async with contextlib.aclosing(outputs), keep_alive:
         async for output in outputs:
-            if output is KEEP_ALIVE:
-                if not exchange.response.prepared:
-                    await exchange.start_stream()
-                await exchange.send(output)
-                continue
+            keep_alive.is_paused = True
             if request.native is None and request.call.path in _GENERATING_PATHS:
                 _note_response_id(request, output)
             if not request.is_stream:
@@ -126,6 +127,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
             if has_last_event(request.call.path, output):
                 exchange.outcome = "ok"  # Set it now, because clients may disconnect as soon as they read the last event.
             await exchange.send(_annotate_events(output, request))
+            keep_alive.is_paused = False
     if not request.is_stream and exchange.response.prepared:
         raise ProtocolError("the engine did not stream its response")
     exchange.outcome = "ok"
