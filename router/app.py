@@ -29,6 +29,7 @@ from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
+from kvferry.router.backends.proxy.adapters.routes import AdapterRoutes
 from kvferry.router.backends.proxy.miss_sharing import PromptExchange
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
 from kvferry.router.fleet.cluster import Cluster
@@ -74,6 +75,9 @@ class Router:
         self.application.on_response_prepare.append(announce_close)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
+        self._adapter_routes = [AdapterRoutes(self.backend.vllm), AdapterRoutes(self.backend.sglang)]
+        for routes in self._adapter_routes:
+            self.application.add_routes(routes.create_routes())
         self.application.add_routes(
             [
                 web.get("/v1/models", self._get_models),
@@ -98,6 +102,8 @@ class Router:
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self.cluster.shared.run())
             _ = tasks.create_task(self._prompts.run())
+            _ = tasks.create_task(self.backend.vllm.adapters.run())
+            _ = tasks.create_task(self.backend.sglang.adapters.run())
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
             _ = tasks.create_task(self.admin.features.run())
@@ -134,6 +140,8 @@ class Router:
     async def close(self) -> None:
         """Finish releasing the KV blocks of ended requests, then close all connections."""
         self.application[NATIVE_RELAY].close()
+        for routes in self._adapter_routes:
+            routes.close()
         await self.admin.close()
         await self.cluster.shared.sync_now()
         await self.cluster.close()

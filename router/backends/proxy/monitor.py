@@ -44,6 +44,8 @@ class ProxyMonitor:
     """One instance. Subclasses add the engine's health check.
 
     Attributes:
+        adapter_paths: Where it has loaded each of its ``adapters`` from.
+        max_adapters: Beyond this number, loading an adapter unloads another.
         store: The KV store of its first rank.
         cache: The engine's own KV cache, as far as a subclass fills it in. With several ranks, it is the union of theirs.
         mirror: The subscription that keeps ``cache`` current, if the engine has a feed or publishes KV events.
@@ -68,6 +70,8 @@ class ProxyMonitor:
         self.client = client
         self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine), standalone=True)
         self.adapters: list[str] = []
+        self.adapter_paths: dict[str, str] = {}
+        self.max_adapters = math.inf
         self.store: NodeInfo | None = None
         self.cache = EngineCache()
         self.mirror: InstanceMirror | None = None
@@ -115,7 +119,8 @@ class ProxyMonitor:
                 previous = self.instance.models
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
                 self._cluster.catalog.note_models(self.instance.kv_format.engine, self.instance.models, previous)
-                self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
+                self.adapter_paths = {card["id"]: str(card.get("root")) for card in body["data"] if card.get("parent")}
+                self.adapters = list(self.adapter_paths)
                 self.cache.models = tuple(name for name in self.instance.models if name not in self.adapters)
         except (ValueError, KeyError, TypeError):
             message = f"the instance's /v1/models returned HTTP {status} without a list of models"

@@ -186,6 +186,7 @@ class Monitor(ProxyMonitor):
         self.cache.block_tokens = int(info["page_size"])
         self._model = str(info["served_model_name"])
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
+        self.max_adapters = info.get("max_host_loras") or info.get("max_loaded_loras") or math.inf
         self.has_rust_frontend = info.get("frontend") == "rust"
         self._has_metrics = bool(info.get("enable_metrics"))
         self.reports_hits = bool(info.get("enable_cache_report"))

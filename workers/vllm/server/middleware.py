@@ -7,6 +7,7 @@ import threading
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.adapter_receipts import ReceiptMiddleware
 from kvferry.workers.features import report_off
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.resume.middleware import Adapter, ResumeMiddleware
@@ -51,6 +52,7 @@ class ServerMiddleware:
         if client is not None:
             app = add_liveness(TokenizeTimer(app, client, "generate"), client, servers)
             app = add_weight_status(app, client)
+            app = ReceiptMiddleware(app)
             app = add_batch_size(app, client)
         resume = ResumeMiddleware(app, self._adapter, servers)
         if client is None:
