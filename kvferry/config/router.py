@@ -109,6 +109,11 @@ class RouterConfig(AdmissionOptions):
         parse_duration,
         positive=True,
     )
+    ignore_reserved_fields: bool = http_option(
+        False,
+        "Remove the fields of a vLLM request that only the router may set, such as kv_transfer_params.do_remote_prefill, "
+        "instead of refusing the request.",
+    )
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
     max_inflight_bytes: int = http_option(
         1 << 30,
