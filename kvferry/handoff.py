@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.errors import KvferryError
+from kvferry.errors import CancelledByCallerError, KvferryError
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId, Role
@@ -115,6 +115,11 @@ class HandoffRecord:
     outcome: HandoffOutcome
     error: KvferryError | None
     age_seconds: float
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether it is incomplete because one side aborted the request, as when a client leaves."""
+        return isinstance(self.error, CancelledByCallerError)
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,5 +163,5 @@ def _summarize(records: Sequence[HandoffRecord]) -> pb.Link:
         path=latest.path.value,
         bytes_per_second=sum(each.bytes for each in complete) / seconds if seconds else 0,
         num_handoffs=len(requests),
-        num_failed=sum(each.error is not None for each in requests),
+        num_failed=sum(each.error is not None and not each.is_cancelled for each in requests),
     )

@@ -146,7 +146,7 @@ class RequestLog:
     def list_requests(self, request: pb.ListRequestsRequest) -> pb.ListRequestsResponse:
         found = self._list_all()[:_MAX_REQUESTS]
         if request.failed_only:
-            found = [each for each in found if each.outcome != "ok"]
+            found = [each for each in found if each.outcome not in ("ok", "cancelled")]
         if request.model:
             found = [each for each in found if each.account.model == request.model]
         if request.tenant_label:

@@ -17,6 +17,7 @@ from kvferry.common.pacing import gather_paced
 from kvferry.common.redact import redact
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import (
+    CancelledByCallerError,
     ChecksumMismatchError,
     ContextLengthError,
     InternalError,
@@ -235,7 +236,8 @@ class Cluster:
             self.metrics.histogram("handoff_seconds").labels(result.path.value).observe(result.transfer_seconds)
             return
         path = result.where.path.value if result.where.path else "unknown"
-        self.metrics.counter("handoffs").labels(path, "failed").inc()
+        outcome = "cancelled" if isinstance(result, CancelledByCallerError) else "failed"
+        self.metrics.counter("handoffs").labels(path, outcome).inc()
         if isinstance(result, ChecksumMismatchError):
             self.metrics.counter("checksum_mismatches").labels(path).inc()
 

@@ -21,6 +21,7 @@ from tests.sglang.checks import (
     rooms,
 )
 from tests.sglang.servers import wait_until
+from tests.support.outcomes import count_failures
 
 
 @contextlib.contextmanager
@@ -60,6 +61,10 @@ def test_abort_on_one_side_ends_the_request_on_the_other(fleet, side):
     assert_recovered(fleet)
 
 
+def list_failures(fleet):
+    return [count_failures(each.get("/metrics").text) for each in (fleet.router, fleet.prefill.sidecar, fleet.decode.sidecar)]
+
+
 def connect(server):
     return socket.create_connection(("127.0.0.1", httpx.URL(server.url).port))
 
@@ -86,6 +91,7 @@ def test_kv_is_free_two_seconds_after_the_client_leaves(fleet, path, stream, poi
         "decoding": lambda: count_running(fleet.decode),
     }[point]
     assert_idle(fleet.prefill, fleet.decode)
+    failures = list_failures(fleet)
     try:
         for instance, seconds in (fleet.prefill, 0.1), (fleet.decode, 0.03):
             instance.post("/slow_down", forward_sleep_time=seconds).raise_for_status()
@@ -93,6 +99,7 @@ def test_kv_is_free_two_seconds_after_the_client_leaves(fleet, path, stream, poi
             send(client, path, **body, stream=stream, cache_salt=str(next(rooms)))
             wait_until(has_reached, f"the request reaches its {point}")
         assert_idle(fleet.prefill, fleet.decode, seconds=2)
+        assert list_failures(fleet) == failures
     finally:
         for instance in fleet.prefill, fleet.decode:
             instance.post("/slow_down", forward_sleep_time=None)

@@ -18,6 +18,7 @@ from tests.fakes import cluster
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import Cutter, merge
 from tests.support.daemons import Daemon, directory_server
+from tests.support.outcomes import count_failures
 from tests.support.tiny_models import EOS, VOCAB_SIZE, tiny_llama
 from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import PYTHON
@@ -223,7 +224,7 @@ async def test_a_frozen_decode_instance_is_avoided_after_two_timeouts(fleet):
     assert await count_received(survivor) == received + 10
 
 
-async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks(fleet, run_seed, monkeypatch):
+async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks_and_is_no_failure(fleet, run_seed, monkeypatch):
     rng = random.Random(run_seed)
     cutter = Cutter(fleet.prefill[0])
 
@@ -235,6 +236,9 @@ async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks(fleet, run_seed
 
             await eventually(is_free, "all blocks are free", 2)
 
+    async def count_lost():
+        return sum([await fetched(url, "kvferry_lost_prompts") for url in fleet.decode])
+
     async def leave(prompt, seconds):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(complete(router, prompt), seconds)
@@ -244,6 +248,7 @@ async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks(fleet, run_seed
         prompts = make_prompts("leave", 64)
         assert (await complete(router, prompts.pop())).json()["kvferry"]["kv_bytes"]
         seconds = time.monotonic() - started
+        num_lost = await count_lost()
         cutter.withheld = []
         body = {**GREEDY, "messages": MESSAGES, "max_tokens": 4}
         with monkeypatch.context() as patch:  # No decode instance may take the KV.
@@ -256,6 +261,10 @@ async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks(fleet, run_seed
         for start in range(0, len(prompts), 3):
             await asyncio.gather(*(leave(prompt, rng.uniform(0, 2 * seconds)) for prompt in prompts[start : start + 3]))
         await assert_free()
+        for prompt in make_prompts("after leaving", 4, 40):  # vLLM publishes its counters with the outputs of a step.
+            await complete(router, prompt)
+        assert await count_lost() == num_lost
+        assert not count_failures(await router.metrics())
 
 
 async def test_input_that_makes_the_engine_fail_does_not_affect_other_requests(fleet):

@@ -43,7 +43,7 @@ from kvferry.transfer.exchange.messages import Answer, Kind, PageState, Request
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.promises import limit_promise
-from kvferry.transfer.exchange.reading import WHERE, Reading, Run, locate, make_length_error, make_refusal
+from kvferry.transfer.exchange.reading import WHERE, Reading, Run, locate, make_interrupted_error, make_length_error, make_refusal
 from kvferry.transfer.exchange.sends import (
     TRANSITIONS,
     AbortPush,
@@ -865,5 +865,5 @@ _HANDLERS: dict[type, Callable[[OfferTable, Any], None]] = {
 
 def _explain_withdrawal(offer: _Offer, withdrawal: m.Withdraw) -> KvferryError:
     if withdrawal.may_return:
-        return make_refusal(offer.terms.name, "its prefill was preempted or aborted")
+        return make_interrupted_error(offer.terms.name)
     return offer.policy.explain_end(offer.terms.name)

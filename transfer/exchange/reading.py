@@ -9,6 +9,7 @@ In this module, a *run* is a half-open range [first, end).
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Sequence
 
@@ -20,6 +21,12 @@ from kvferry.transfer.exchange.messages import MAX_BLOCKS, Offer, Request
 from kvferry.types import RequestId
 
 __all__ = ["WHERE", "Reading", "Run", "locate", "make_ended_error", "make_length_error", "make_refusal"]
+
+# Decode ranks compare these two causes, so do not reword them.
+_RELEASED = "it was never computed here, or has been released"
+_INTERRUPTED = "its prefill was preempted or aborted"
+# The Python client promises PeerUnavailableError for a peer's abort, so only the message sets it apart from a lost connection.
+_CLIENT_ABORT = re.compile(r"the (sender|receiver) of .* aborted or [a-z ]+|the hand-off .* has ended")
 
 WHERE = Where(stage=Stage.HANDOFF)
 
@@ -91,9 +98,23 @@ def make_length_error(group: int, num_sent: int, num_wanted: int) -> LayoutMisma
     return LayoutMismatchError("the cache groups do not match", where=WHERE, why=why)
 
 
+def make_interrupted_error(name: RequestId) -> KvferryError:
+    return make_refusal(name, _INTERRUPTED)
+
+
+def is_withdrawal(error: Exception) -> bool:
+    """Return whether a vLLM prefill rank has refused KV in one of the ways that it does after its request was aborted."""
+    return isinstance(error, ProtocolError) and error.why in (_RELEASED, _INTERRUPTED)
+
+
+def is_peer_abort(error: Exception) -> bool:
+    """Return whether a transfer has ended because the other side aborted its hand-off, for any kind of engine."""
+    return is_withdrawal(error) or (isinstance(error, PeerUnavailableError) and bool(_CLIENT_ABORT.fullmatch(error.what)))
+
+
 def make_ended_error(name: RequestId, *, is_client: bool) -> KvferryError:
     if not is_client:
-        return make_refusal(name, "it was never computed here, or has been released")
+        return make_refusal(name, _RELEASED)
     why = "it has completed, or one side aborted it"
     return PeerUnavailableError(f"the hand-off {name} has ended", where=WHERE, why=why, hint="Use a new name for each attempt.")
 

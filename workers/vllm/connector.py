@@ -414,7 +414,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.stop_renewing(connector_output.finished_recving or ())
         self._scheduler.drop_provisional(connector_output.finished_recving or ())
         self._scheduler.defer_failed_loads(failed)
-        num_failed = len(failed) + bool(connector_output.invalid_block_ids)
+        num_failed = self._scheduler.count_unfinished(failed) + bool(connector_output.invalid_block_ids)
         if num_failed:
             self._stats = lost(num_failed)
         if connector_output.invalid_block_ids:

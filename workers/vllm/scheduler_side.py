@@ -412,6 +412,10 @@ class SchedulerSide:
                 rewind(record.request, record.num_final)
                 record.num_final = None
 
+    def count_unfinished(self, requests: Iterable[str]) -> int:
+        """Return how many of the requests have neither finished nor been aborted."""
+        return sum(request in self._unfinished for request in requests)
+
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Order the ``requests`` whose KV loads have failed behind waiting requests that hold blocks, but ahead of new ones.
 

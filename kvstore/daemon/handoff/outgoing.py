@@ -90,12 +90,13 @@ def log_handoff(first: HandoffReport, error: KvferryError | None, *others: Hando
         nbytes = nbytes + report.bytes
         seconds = max(seconds, report.transfer_seconds)
         tail = max(tail, report.tail_seconds)
+    incomplete = "cancelled" if isinstance(error, CancelledByCallerError) else "failed"
     fields = logs.shown(
         request=first.request,
         target=first.target,
         path=first.path.value,
         slowed_by=first.detail or None,
-        outcome="complete" if error is None else "failed",
+        outcome="complete" if error is None else incomplete,
         transfers=1 + len(others) if others else None,
         bytes=nbytes,
         rate=f"{nbytes / seconds / 1e9 if seconds > 0 else 0:.2f}GB/s",

@@ -20,6 +20,7 @@ from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serv
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.node import RDMA_REQUIRED, NodeState, Port, Refusal
+from kvferry.transfer.exchange.reading import is_peer_abort
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
@@ -151,7 +152,11 @@ class Exporter:
             self._metrics.counter("path_fallbacks").labels(report.path.value).inc()
 
     def count_received(self, error: KvferryError | None) -> None:
-        (self._received if error is None else self._metrics.counter("receives").labels(error.reason.value)).inc()
+        if error is None:
+            self._received.inc()
+            return
+        reason = Reason.CANCELLED if is_peer_abort(error) else error.reason
+        self._metrics.counter("receives").labels(reason.value).inc()
 
 
 class FabricMetrics:

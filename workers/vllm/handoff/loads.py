@@ -19,7 +19,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.proto.codec import api
 from kvferry.transfer.exchange.messages import Request
-from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.reading import WHERE, is_withdrawal
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
@@ -42,6 +42,9 @@ log = logging.getLogger(__name__)
 # If a prefill engine dies while a decode request waits for its running prefill, the prompt may have crashed it. The router gets
 # this long to abort the request before this engine recomputes the same prompt.
 _CRASH_GRACE_SECONDS = 2.0
+# When a client leaves, the prefill instance withdraws the KV before the abort has passed through this instance's API server. The
+# abort gets this long to arrive, so that the prompt is neither recomputed nor counted as lost.
+_ABORT_GRACE_SECONDS = 1.0
 # The longest request ID that is sent to a sidecar. Longer ones keep their last characters, which vLLM makes unique.
 _MAX_REQUEST_ID = 200
 
@@ -90,6 +93,7 @@ class _Loading(Struct, eq=False):
     # Whether the load has failed while the peer's GPU may still write its blocks, which must therefore stay allocated.
     is_held: bool = False
     has_ended: bool = False
+    awaits_abort: bool = False  # Whether it has failed, but is not reported until it is aborted or its grace period ends.
 
     def done(self) -> bool:
         """Return whether nothing writes the load's blocks any more."""
@@ -273,6 +277,8 @@ class Loads:
         loading.error = loading.error or error
         for part in loading.parts:
             self._engine.receiver.abort(part, error)
+        if loading.is_aborted:
+            self._end_grace(loading)
 
     def _end_part(self, loading: _Loading, part: Incoming) -> None:
         loading.first_token = loading.first_token or part.metadata
@@ -318,11 +324,25 @@ class Loads:
             self._report(loading, None)
             return
         runtime.notify(api.DECLINE, load.source.name, set(load.source.addresses))
-        is_peer_gone = isinstance(error, PeerUnavailableError | CancelledByCallerError) and runtime.has_sidecar()
-        if is_peer_gone and load.source.early and not (load.in_step or loading.is_aborted):
-            runtime.loop.call_soon_threadsafe(runtime.loop.call_later, _CRASH_GRACE_SECONDS, self._report, loading, error)
+        if seconds := self._choose_grace(loading, error):
+            loading.awaits_abort = True
+            runtime.loop.call_soon_threadsafe(runtime.loop.call_later, seconds, self._engine.run, self._end_grace, loading)
         else:
             self._report(loading, error)
+
+    def _choose_grace(self, loading: _Loading, error: Exception) -> float:
+        """Return how many seconds a failed load waits for its request to be aborted."""
+        if loading.load.in_step or loading.is_aborted:
+            return 0.0
+        if is_withdrawal(error):
+            return _ABORT_GRACE_SECONDS
+        is_peer_gone = isinstance(error, PeerUnavailableError | CancelledByCallerError) and self._runtime.has_sidecar()
+        return _CRASH_GRACE_SECONDS if is_peer_gone and loading.load.source.early else 0.0
+
+    def _end_grace(self, loading: _Loading) -> None:
+        if loading.awaits_abort:
+            loading.awaits_abort = False
+            self._report(loading, loading.error)
 
     def _report(self, loading: _Loading, error: Exception | None) -> None:
         load = loading.load

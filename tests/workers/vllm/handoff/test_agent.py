@@ -20,6 +20,7 @@ from kvferry.errors import DeadlineExceededError, PeerUnavailableError, StaleGra
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Axis
 from kvferry.proto.codec import api, rpc
+from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.params import Source
@@ -79,20 +80,30 @@ async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_stil
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
-async def test_decode_delays_recomputing_after_a_prefill_crash_so_that_the_router_can_abort_the_request(
-    tmp_path: Path, is_aborted: bool
+@pytest.mark.parametrize(
+    ("error", "is_early"),
+    [
+        (PeerUnavailableError("the engine has died"), True),
+        (make_refusal(R, "its prefill was preempted or aborted"), True),
+        (make_ended_error(R, is_client=False), False),
+    ],
+)
+async def test_decode_delays_recomputing_after_a_prefill_crash_or_abort_so_that_the_router_can_abort_the_request(
+    tmp_path: Path, monkeypatch, error: Exception, is_early: bool, is_aborted: bool
 ) -> None:
+    for name in ("_CRASH_GRACE_SECONDS", "_ABORT_GRACE_SECONDS"):  # An abort must end the wait.
+        monkeypatch.setattr(f"kvferry.workers.vllm.handoff.loads.{name}", 3600 if is_aborted else 0.1)
     declined = asyncio.Event()
 
     async def hand_over(*_):
-        raise PeerUnavailableError("the engine has died")
+        raise error
 
     async def decline(*_):
         declined.set()
         await hand_over()
 
     server = await rpc.new_server([[(api.HAND_OVER, hand_over), (api.DECLINE, decline)]])
-    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R, early=True)
+    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R, early=is_early)
     await server.start()
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
