@@ -90,7 +90,8 @@ class RouterConfig(AdmissionOptions):
     request_timeout: float | None = request_timeout_option()
     idle_timeout: float | None = http_option(
         None,
-        "Longest wait for a request's first token, and between its tokens. 0 or none lifts the limit.",
+        "Longest wait for a request's first token, and between its tokens. 0 or none lifts the limit. By default, "
+        "time behind other requests does not count while the engines work.",
         lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
         metavar="DURATION",
         default_text="--request-timeout if set, else 120s",
@@ -117,7 +118,7 @@ class RouterConfig(AdmissionOptions):
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
     max_inflight_bytes: int = http_option(
         1 << 30,
-        "Maximum total size of the bodies of the requests in flight. Beyond it, a request of more than 64 KiB gets 429.",
+        "Memory for running and waiting requests, which is mostly their bodies. Beyond it, requests get 429.",
         parse_size,
         positive=True,
     )

@@ -21,6 +21,9 @@ __all__ = ["Entry", "Gate"]
 
 # Backlogs shrink with time and instances join without an event, so a non-empty queue is also polled.
 _POLL_SECONDS = 0.02
+# While the queue stands still, the interval grows to this fraction of that time.
+_POLL_FRACTION = 0.02
+_MAX_POLL_SECONDS = 0.25
 # OpenAI's clients ignore a longer Retry-After.
 _MAX_RETRY_SECONDS = 60
 _GAUGES = ("pool_pressure", "queued_requests", "queued_tokens")
@@ -44,6 +47,7 @@ class Gate:
         self._on_upcoming: dict[Entry, Callable[[], None]] = {}
         self._poll: asyncio.TimerHandle | None = None
         self._is_poll_due = False
+        self._changed_at = clock.now()
 
     @property
     def max_open(self) -> float:
@@ -149,6 +153,8 @@ class Gate:
     def _schedule(self, seconds: float) -> None:
         if self._is_poll_due:  # If each arrival replaced it, a flood would keep it from running.
             return
+        if not seconds:
+            self._changed_at = self._now()
         if self._poll:
             self._poll.cancel()
         if self.controller.waiting:
@@ -157,7 +163,8 @@ class Gate:
 
     def _admit_next(self) -> None:
         self._is_poll_due = False
-        self._schedule(_POLL_SECONDS)
+        seconds = _POLL_FRACTION * (self._now() - self._changed_at)
+        self._schedule(max(_POLL_SECONDS, min(seconds, _MAX_POLL_SECONDS)))
         if entry := self.controller.admit_next(self._now()):
             self._waiters.pop(entry).set_result(None)
         elif self._on_upcoming:

@@ -17,7 +17,8 @@ def find_progress(flight: Flight | None) -> float:
     if flight.holds_prefill:
         return prefill.find_progress(dispatched_at, partner=decode)
     prefilled_at = flight.times.get(Progress.PREFILL_DONE, -math.inf)
-    return max(prefilled_at, decode.find_progress(dispatched_at, partner=decode))
+    has_output = Progress.FIRST_TOKEN in flight.times
+    return max(prefilled_at, decode.find_progress(dispatched_at, partner=decode, has_output=has_output))
 
 
 def note_output(flight: Flight | None, output_at: float) -> None:

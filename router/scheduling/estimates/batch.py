@@ -14,6 +14,8 @@ _FIRST_GROWTH = 1 / 64
 _MAX_GROWTH = 8.0
 # A smaller batch grows by as many requests as one of this size.
 _MIN_GROWTH_BASE = 16
+# Requests that are dispatched this close together may reach an instance in either order, because their prefills differ.
+_REORDER_SECONDS = 30.0
 
 
 class BatchReport(NamedTuple):
@@ -80,13 +82,13 @@ class Batch:
         self.served_until = max(self.served_until, dispatched_at)
         self.worked_at = max(self.worked_at, served_at)
 
-    def find_progress(self, dispatched_at: float, partner: Batch) -> float:
+    def find_progress(self, dispatched_at: float, partner: Batch, *, has_output: bool = False) -> float:
         """Return when a request that gets no output from the instance last had a reason to keep waiting.
 
-        Any work counts until the instance has served this request or a later one. From then on, the request is lost unless
-        the engine has a queue. That queue may in turn wait for ``partner``, the other instance of the hand-off.
+        Any work counts until the instance has served this request or a much later one. From then on, the request is lost
+        unless the engine has a queue. That queue may in turn wait for ``partner``, the other instance of the hand-off.
         """
         queue_moved_at = min(self.queued_at, max(self.worked_at, partner.worked_at))
-        if self.served_until >= dispatched_at:
+        if has_output or self.served_until > dispatched_at + _REORDER_SECONDS:
             return queue_moved_at
         return max(self.worked_at, queue_moved_at)

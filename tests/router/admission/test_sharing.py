@@ -1,0 +1,133 @@
+"""How the slots of decode batches are measured and divided between tenants, priorities and routers."""
+
+import math
+from collections import Counter
+from random import Random
+
+import pytest
+
+from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Entry
+from kvferry.router.backends.proxy.priorities import PriorityRule
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.estimates.batch import Batch, BatchReport
+from tests.router.admission.pools import NOW, Pools
+
+
+class Fleet(Pools):
+    """Places what is admitted on decode instances with the given batch sizes. Prefills take no time, and responses are long."""
+
+    def __init__(self, *sizes, **limits):
+        super().__init__(len(sizes), **limits)
+        self.now = NOW
+        self.flights = {}
+        self.profile.output_tokens.add(100_000)
+        for record, size in zip(self.decodes, sizes, strict=True):
+            record.batch.update(BatchReport(0, max_size=size), NOW)
+
+    def send(self, tenant="", count=1, priority=0, num_tokens=16):
+        for _ in range(count):
+            entry = Entry(Demand("m", prompt_tokens=num_tokens, engine=VLLM), tenant, self.now, priority=priority)
+            assert self.controller.submit(entry, self.now) is None
+            self._start_admitted(entry if entry in self.controller.running else None)
+        return entry
+
+    def finish_oldest(self, count=1):
+        for _ in range(count):
+            entry = next(iter(self.flights))
+            self.flights.pop(entry).finish(self.now)
+            self.controller.release(entry, self.now)
+            self._start_admitted(None)
+
+    def count_running(self):
+        return Counter(entry.tenant for entry in self.flights)
+
+    def _start_admitted(self, entry):
+        while entry := entry or self.controller.admit_next(self.now):
+            self.flights[entry] = self.place(entry.demand, Failures(), self.now, Random(0))
+            self.flights[entry].release_prefill(self.now)
+            entry = None
+
+
+def test_unequal_batches_are_filled_and_the_rest_waits():
+    fleet = Fleet(4, 400)
+    fleet.send(count=500)
+    assert [each.load for each in fleet.decodes] == [4, 400]
+
+
+@pytest.mark.parametrize(("seconds", "limits", "num_used"), [(1, {}, 30), (61, {}, 32), (1, {"has_headroom": False}, 32)])
+def test_flood_leaves_slots_free_while_another_tenant_is_recent(seconds, limits, num_used):
+    fleet = Fleet(32, **limits)
+    fleet.send("chat")
+    fleet.finish_oldest()
+    fleet.now += seconds
+    fleet.send("batch", 100)
+    fleet.send("chat", 2)
+    assert fleet.count_running() == Counter(batch=num_used, chat=32 - num_used)
+
+
+def test_two_floods_divide_all_slots_by_weight_whatever_their_prompts_cost():
+    fleet = Fleet(32, weights={"gold": 3})
+    fleet.send("other", 200)
+    fleet.send("gold", 200, num_tokens=4000)
+    fleet.now += 10
+    fleet.finish_oldest(64)
+    assert fleet.count_running() == {"gold": 24, "other": 8}
+
+
+def test_router_gets_its_part_of_a_batch_that_another_keeps_full():
+    fleet = Fleet(30)
+    fleet.controller.num_routers = 3
+    fleet.decodes[0].backlog.num_foreign = 30
+    fleet.send(count=50)
+    assert len(fleet.flights) == 10
+
+
+def test_ever_more_urgent_requests_at_most_double_the_load_and_wait_in_order_of_priority():
+    fleet = Fleet(4)
+    entries = [fleet.send(priority=-number) for number in range(20)]
+    assert list(fleet.flights) == entries[:8]
+    fleet.finish_oldest(8)
+    assert list(fleet.flights) == entries[:-5:-1]
+
+
+def test_priority_gives_a_tenant_no_more_than_its_share():
+    fleet = Fleet(8)
+    fleet.send("polite", 100)
+    fleet.send("pushy", 100, priority=-1)
+    fleet.now += 10
+    fleet.finish_oldest(24)
+    assert fleet.count_running() == {"polite": 4, "pushy": 4}
+
+
+def test_max_queue_of_0_restores_the_limit_per_decode_instance():
+    pools = Pools(1, max_queue=0)
+    entries = [pools.submit() for _ in range(REQUESTS_PER_DECODE + 1)]
+    assert [each[:2] for each in pools.rejections] == [(entries[-1], Cause.FULL)]
+    assert pools.admits(model="other")
+
+
+def test_queue_that_uses_up_the_descriptors_loses_requests_of_its_largest_tenant():
+    fleet = Fleet(1)
+    fleet.controller.max_open = 8
+    last = fleet.send("batch", 7)
+    fleet.send("chat")
+    assert fleet.controller.shed(NOW)[:2] == (last, Cause.OPEN_FILES)
+    assert fleet.controller.shed(NOW) is None
+
+
+@pytest.mark.parametrize(("max_size", "usage", "num_slots"), [(math.inf, 0.1, 20), (256, 0.95, 20), (256, 0.1, 256)])
+def test_queue_in_an_engine_lowers_its_slots_only_until_the_queue_has_gone(max_size, usage, num_slots):
+    batch = Batch()
+    batch.update(BatchReport(20, max_size, is_full=True, usage=usage), NOW)
+    assert batch.num_slots == num_slots
+    for _ in range(12):
+        batch.update(BatchReport(20, max_size, usage=usage), NOW)
+    assert batch.num_slots == max_size
+
+
+def test_sglang_puts_high_priorities_first_and_missing_or_invalid_ones_last():
+    rule = PriorityRule(is_low_first=False, default=None)
+    ranks = [rule.rank({}, {"priority": each}) for each in (5, "3", -9, None, "soon", [1], math.inf, math.nan)]
+    assert ranks[0] < ranks[1] < ranks[2] < ranks[3]
+    assert len(set(ranks[3:])) == 1
