@@ -26,6 +26,7 @@ from kvferry.common.protocol.trails import (
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.resume.departure import Departure
+from kvferry.workers.resume.generators import closing_generators
 from kvferry.workers.resume.servers import ServerGroup
 from kvferry.workers.resume.stream import Stream
 
@@ -81,7 +82,8 @@ class ResumeMiddleware:
             self._loop = asyncio.get_running_loop()
             self.servers.start()
         with self.departure.hold() if _is_from_router(scope) else nullcontext():
-            await self._dispatch(scope, receive, send)
+            async with closing_generators():
+                await self._dispatch(scope, receive, send)
 
     def wait_for_moves(self) -> None:
         """Block until the routers' requests on this leaving instance have moved or finished. Not for the event loop."""

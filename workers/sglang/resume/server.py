@@ -18,6 +18,7 @@ from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Recor
 from kvferry.workers.engine_check import find_missing, intercept
 from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.liveness import LivenessMiddleware
+from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
@@ -192,7 +193,10 @@ class ServerAdapter:
         generated = original(obj, request)
         if has_alias:
             generated = _restore_ids(generated)
-        return generated if stream is None else self._run(stream, obj, request, generated)
+        if stream is not None:
+            generated = self._run(stream, obj, request, generated)
+        # A background response outlives its HTTP request.
+        return generated if getattr(obj, "background", False) else bind_to_request(generated)
 
     async def _run(self, stream: Stream, obj: Any, request: Any, generated: _Generated) -> _Generated:
         check = RequestCheck(stream, self._settings, request.scope["path"], await request.body())

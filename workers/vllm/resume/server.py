@@ -17,6 +17,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import OTHER_SAMPLES, Action, Difference, Feature, Output, Record
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
+from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
@@ -166,7 +167,8 @@ class ServerAdapter:
         call = Prompt(index, cached, parsers, partial(compat.forget_media, self._client, prompt))
         generation.prompts[request_id] = call
         results = original(prompt, sampling_params, request_id, **options)
-        return follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
+        followed = follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
+        return bind_to_request(followed)
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
         """Submit one of a request's ``n`` parallel samples to vLLM's engine core.
