@@ -32,6 +32,8 @@ __all__ = ["KvferryStorage"]
 
 _CALL_SECONDS = 10.0
 _ATTACH_SECONDS = 120.0
+_ANNOUNCE_SECONDS = 2.0  # The scheduler waits for this.
+_UNIDENTIFIED = "\0unidentified"  # A weight version under which nothing is stored.
 _KV = "kv"
 
 
@@ -81,6 +83,8 @@ class KvferryStorage(HiCacheStorage):
             self._client.lookup_blocks([], timeout=_ATTACH_SECONDS)
         except (PeerUnavailableError, DeadlineExceededError) as error:
             self._report(str(error))
+        self._identity.set_observer(self._announce_weights)
+        self._announce_weights()
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         if host_pool is self.mem_pool_host:
@@ -131,6 +135,7 @@ class KvferryStorage(HiCacheStorage):
         raise ConfigError("one instance cannot clear the shared KV store", hint="Set a new weight version instead.")
 
     def close(self) -> None:
+        self._identity.set_observer(None)
         if hasattr(self, "_client"):  # There may be no client, because SGLang also closes a backend whose registration failed.
             self._client.close()
 
@@ -172,6 +177,14 @@ class KvferryStorage(HiCacheStorage):
             shards=shards,
             piece_bytes=self._format.spans[0].shape[-1],
         )
+
+    def _announce_weights(self) -> None:
+        """Keep operators from finding and pinning the previous weights' blocks while the instance is idle."""
+        version = self._identity.weight_version
+        try:
+            self._client.announce_weights(_UNIDENTIFIED if version is None else version, timeout=_ANNOUNCE_SECONDS)
+        except KvferryError as error:
+            self._report(str(error))
 
     def _flush(self, clear: Callable[[], None]) -> None:
         """Clear the host pool, and allow the store to be used again after a weight update.

@@ -16,7 +16,7 @@ from kvferry.common.protocol.client_salts import is_client_salt
 from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.handoff import Grant
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.keys import NAMED_SALT, NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -73,6 +73,7 @@ class CachePool(BasePool):
         self.links = KeyLinks(self._is_stored)
         self._deletions = Deletions()
         self._client_salts: tuple[str, ...] = ()
+        self._next_salt = ""  # The salt of an SGLang instance's current weights, until it stores a block.
         self.gate: Gate = Gate(self)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
@@ -98,14 +99,22 @@ class CachePool(BasePool):
             replicas=self.replicas,
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
-            client_salts=self._client_salts,
+            client_salts=(self._next_salt, *self._client_salts) if self._next_salt else self._client_salts,
             former_worker=None if self.session_or_none or self.is_engine_managed else self.last_worker,
         )
 
     def note_salt(self, salt: str) -> None:
         """Remember the salt that a client hashes into its block keys, so that operators can look up its prompts by token IDs."""
-        if salt not in self._client_salts and is_client_salt(salt):
+        if salt.startswith(NAMED_SALT):
+            self._next_salt = salt
+        elif salt not in self._client_salts and is_client_salt(salt):
             self._client_salts = (salt, *self._client_salts)[:_MAX_CLIENT_SALTS]
+
+    def note_write_salt(self, salt: str) -> None:
+        """Remember the salt of the latest write, which replaces one that an engine has only announced."""
+        self.note_salt(salt)
+        self.links.salt = salt
+        self._next_salt = ""
 
     def count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
         """Count a lookup toward the hit ratios that are predicted for other pool sizes.

@@ -279,9 +279,8 @@ class CacheServices:
         self._node.require_allocator(engine=False)
         await self._prefetcher.make_room(request.keys, request.blocks)
         self.members.require(request.owner)
-        self._node.links.salt = request.key_salt
+        self._node.note_write_salt(request.key_salt)
         self._node.note_use(request.keys)
-        self._node.note_salt(request.key_salt)
         request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self._retain(request)
@@ -296,7 +295,7 @@ class CacheServices:
             await self._prefetcher.make_room(request.keys, len(request.keys))
             self._node.note_use(request.keys)
         self.members.require(request.owner)
-        self._node.links.salt = request.key_salt
+        self._node.note_write_salt(request.key_salt)
         self._node.gate.clear(request.keys, request.namespace)
         self._node.lookups.note_write(request_of(request.owner), request.namespace)
         return self._joint_writes.reserve(request)

@@ -97,6 +97,8 @@ async def find_prefix(fleet: Fleet, query: pb.PrefixQuery, selector: str, *, fre
         raise InvalidRequestError("prefix: set exactly one of text, token_ids, key and request_id", field="prefix")
     wanted = LocateBlocks(key=query.key and parse_digits(query.key), request=query.request_id.strip())
     members = await fleet.select(selector, fresh=fresh)
+    if not fresh and any(map(_has_named_salt, members)):  # A cached status may be from before a weight update.
+        members = await fleet.select(selector, fresh=True)
     return await (_find_by_name(fleet, members, wanted) if wanted.key or wanted.request else _find_tokens(fleet, members, query))
 
 
@@ -160,6 +162,8 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
             return LocatedBlocks()
         latest_salt = pool.status.key_salt
         current_salt = _update_salt(latest_salt, weight_salts.get(get_instance_name(pool.node, pool.control)))
+        # SGLang announces the salt of its new weights to its pools, which list it among their clients' salts.
+        current_salt = next(filter(_is_named, pool.status.client_salts), current_salt)
         salts = [current_salt, *pool.status.client_salts]
         if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
             salts.append(make_client_salt(worker.layout, ""))
@@ -209,6 +213,10 @@ def _rank_match(located: LocatedBlocks) -> tuple[bool, int, int, bool]:
 
 def _is_named(salt: str) -> bool:
     return bool(re.fullmatch(NAMED_SALT + "[0-9a-f]{64}", salt))
+
+
+def _has_named_salt(member: Member) -> bool:
+    return any(pool.status and _is_named(pool.status.key_salt) for pool in member.stores)
 
 
 def _list_key_spaces(announced: Sequence[str]) -> list[tuple[str, int]]:

@@ -64,6 +64,16 @@ class PartClient(Client):
         """Wait for the sidecar, and return whether it lets several ranks write parts of one block. This opens no pool."""
         return Job(self._jobs, "can_write_parts", self._store.can_write_parts, timeout).result()
 
+    def announce_weights(self, version: str, *, timeout: float) -> None:
+        """Report the weight version of the next reads and writes to the sidecar, so that operators' searches use it at once."""
+        space = KeySpace(self._store.spec, self._namespace, version)
+
+        async def announce() -> None:
+            with self._store.hold(await self._store.use(), ()) as hold:
+                await hold.lease(key_salt=space.name_salt)
+
+        Job(self._jobs, "announce_weights", announce, timeout).result()
+
     def write(self, names: Sequence[str], blocks: Blocks, share: Share, extra: ExtraKeys | None = None) -> int:
         """Store this rank's shard of the KV blocks that ``names`` identify, and return the number of blocks.
 

@@ -406,6 +406,7 @@ DIRECT_STAGES = _list_needs(
 
 STORAGE = (
     *RUNTIME,
+    *_list_needs("to notice a new weight version", {_SCHEDULER: "record_weight_version_change"}),
     *_list_needs(
         "to store HiCache's pages",
         {

@@ -125,6 +125,17 @@ def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callab
         intercept(WeightUpdater, name, partial(precede, callback))
 
 
+@cache
+def observe_weight_versions(callback: Callable[[], None]) -> None:
+    """Patch SGLang to call ``callback`` after its ``weight_version`` may have changed. Repeated calls do nothing."""
+
+    def follow(record: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        record(*args, **kwargs)
+        callback()
+
+    intercept(Scheduler, "record_weight_version_change", follow)
+
+
 def observe_requests(callback: Callable[[Any, Any], None]) -> None:
     """Call ``callback(request, lora_manager)`` before a request is queued. It may change the request's ``extra_key``."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -66,6 +67,7 @@ class Identity:
         self._checkpoint = hash_values(found.revision, found.dtype, found.quantization, runtime.describe_precision())
         self.num_updates = 0
         self._in_session = False
+        self._observer: Callable[[], None] | None = None
         self._status = WeightStatus(get_serving().host, get_serving().port)
         self._publish()
         runtime.observe_weight_updates(self._begin_update, self._end_session)
@@ -86,6 +88,15 @@ class Identity:
         version = self.weight_version
         return "" if version is None else f"{self._checkpoint} {version}"
 
+    def set_observer(self, observer: Callable[[], None] | None) -> None:
+        """Call ``observer`` on the scheduler's thread whenever ``weight_version`` may have changed."""
+        self._observer = observer
+        runtime.observe_weight_versions(self._notify)
+
+    def _notify(self) -> None:
+        if self._observer:
+            self._observer()
+
     def _begin_update(self, *, opens_session: bool) -> None:
         self._stale_version = str(get_serving().weight_version)
         self._in_session = opens_session
@@ -98,6 +109,7 @@ class Identity:
 
     def _publish(self) -> None:
         self._status.publish(self._stale_version, in_session=self._in_session)
+        self._notify()
 
 
 @cache
