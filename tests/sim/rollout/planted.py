@@ -19,11 +19,11 @@ def plant(name):
     targets, replacement, _ = PLANTED[name]
     patches = ExitStack()
     for target in targets.split():
-        patches.enter_context(_patch(target, replacement))
+        patches.enter_context(patch(target, replacement))
     return patches
 
 
-def _patch(target, replacement):
+def patch(target, replacement):
     owner_name, _, attribute = f"kvferry.{target}".rpartition(".")
     owner = pkgutil.resolve_name(owner_name)
     original = getattr(owner, attribute)

@@ -58,7 +58,7 @@ class World:
     def run(self):
         logger = logging.getLogger("kvferry")
         logger.setLevel(logging.WARNING if self._is_traced else logging.ERROR)
-        logger.handlers = [_LogReader(self)]
+        logger.handlers = [LogReader(self)]
         try:
             self.loop.run_until_complete(self._run())
         except Exception:  # noqa: BLE001 - reported with its seed
@@ -159,7 +159,7 @@ class World:
             await asyncio.sleep(0.5)
 
 
-class _LogReader(logging.Handler):
+class LogReader(logging.Handler):
     """Adds the product's log to the trace. Nothing in a plan justifies an error in it."""
 
     def __init__(self, world):

@@ -1,0 +1,94 @@
+"""``python -m tests.sim.load`` runs many new seeds, or replays one with its trace."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import multiprocessing
+import os
+import re
+import sys
+from collections import Counter
+
+if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
+    # The router iterates over sets of names, and a replay must repeat their order.
+    os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
+
+from tests.sim.load.plan import draw_plan
+from tests.sim.load.planted import PLANTED, plant
+from tests.sim.load.world import World
+from tests.sim.many import new_seeds
+
+# aiohttp's caches keep the routers of past runs alive, so a worker exits instead of collecting garbage.
+_SEEDS_PER_WORKER = 25
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="make sim-load", description="Simulate routers under load.")
+    parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
+    parser.add_argument("--first", type=int, help="the first seed; by default a random one")
+    parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="the number of worker processes")
+    parser.add_argument("--plant", choices=[*PLANTED, "each"], help="plant this bug, and fail unless a seed finds it")
+    options = parser.parse_args()
+    if options.seed is not None and options.plant == "each":
+        parser.error("--seed replays only one planted bug")
+    seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
+    gc.disable()
+    if options.seed is not None:
+        return _replay(options.seed, options.plant)
+    if options.plant:
+        names = PLANTED if options.plant == "each" else [options.plant]
+        results = [_find_planted(name, seeds, options.jobs) for name in names]
+        return 0 if all(results) else 1
+    return _run_all(seeds, options.jobs)
+
+
+def _run(seed):
+    world = World(draw_plan(seed)).run()
+    first_by_kind = {}
+    for violation in world.violations:
+        first_by_kind.setdefault(violation.partition(":")[0], violation)
+    return seed, list(first_by_kind.values()), world.totals
+
+
+def _start_workers(num_jobs):
+    return multiprocessing.get_context("fork").Pool(num_jobs, maxtasksperchild=_SEEDS_PER_WORKER)
+
+
+def _replay(seed, bug):
+    if bug:
+        plant(bug)
+    plan = draw_plan(seed)
+    world = World(plan, is_traced=True).run()
+    print(plan, *plan.models, *world.trace, sep="\n")
+    return 1 if world.violations else 0
+
+
+def _find_planted(name, seeds, num_jobs):
+    with plant(name), _start_workers(num_jobs) as workers:
+        for seed, violations, _ in workers.imap(_run, seeds):
+            for violation in violations:
+                if re.match(PLANTED[name].symptom, violation):
+                    print(f"seed {seed} finds {name}: {violation}", flush=True)
+                    return True
+    print(f"the seeds {seeds.start} to {seeds.stop - 1} miss {name}", flush=True)
+    return False
+
+
+def _run_all(seeds, num_jobs):
+    num_broken = 0
+    totals = Counter()
+    with _start_workers(num_jobs) as workers:
+        for seed, violations, counts in workers.imap(_run, seeds):
+            totals += counts
+            num_broken += bool(violations)
+            for violation in violations:
+                print(f"seed {seed}: {violation}", flush=True)
+    print(f"{num_broken} of the seeds {seeds.start} to {seeds.stop - 1} violate an invariant")
+    print(", ".join(f"{number} {name}" for name, number in totals.most_common()))
+    return 1 if num_broken else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,97 @@
+"""Bugs that the simulation must find. Each one replaces a piece of the router."""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from dataclasses import replace
+
+from tests.sim.rollout.planted import patch
+from tests.sim.store.planted import Planted
+
+PLANTED = {}
+_CONTROLLER = "admission.controller.Controller"
+
+
+def plant(name):
+    """Give the router this bug, and return a context whose end removes it."""
+    target, replacement, _ = PLANTED[name]
+    patches = ExitStack()
+    patches.enter_context(patch(f"router.{target}", replacement))
+    return patches
+
+
+def _replaces(target, symptom):
+    def register(replacement):
+        PLANTED[replacement.__name__] = Planted(target, replacement, symptom)
+        return replacement
+
+    return register
+
+
+@_replaces("admission.gate.Gate.configure", "refused flood")
+def bursts_get_no_queue(original, gate, options):
+    original(gate, replace(options, max_queue=0))
+
+
+@_replaces(f"{_CONTROLLER}._is_at_limit", "late model")
+def models_share_one_limit(_, controller, entry):
+    return len(controller.running) >= 128
+
+
+@_replaces(f"{_CONTROLLER}.find_progress", "refused (long_streams|backlog)")
+def queue_times_out_behind_working_instances(*_):
+    return -math.inf
+
+
+@_replaces("backends.proxy.priorities.PriorityRule.rank", "late priority")
+def priorities_are_ignored(*_):
+    return 0
+
+
+@_replaces("backends.proxy.priorities.PriorityRule.rank", "late priority")
+def sglang_priorities_are_read_as_vllms(original, rule, headers, body):
+    return original(rule._replace(is_low_first=True), headers, body)
+
+
+@_replaces(f"{_CONTROLLER}.submit", "late tenant")
+def tenants_share_one_queue(original, controller, entry, now):
+    entry.tenant = ""
+    return original(controller, entry, now)
+
+
+@_replaces("admission.gate.Gate.configure", "unfair")
+def weights_are_ignored(original, gate, options):
+    original(gate, replace(options, tenant_weight=()))
+
+
+@_replaces(f"{_CONTROLLER}._can_decode", "late tenant")
+def requests_queue_at_a_full_decode_batch(*_):
+    return True
+
+
+@_replaces(f"{_CONTROLLER}._can_prefill", "late tenant")
+def requests_queue_at_a_busy_prefill_instance(*_):
+    return True
+
+
+@_replaces("scheduling.estimates.batch.Batch.update", "idle|slow")
+def half_of_the_batch_stays_empty(original, batch, report, now):
+    original(batch, report._replace(max_size=max(1, report.max_size / 2)), now)
+
+
+@_replaces("scheduling.joint._shortlist", "unused")
+def shared_prefix_stays_on_its_instance(original, records, get_load, demand, *others):
+    warm = [each for each in records if demand.hit_ratios.get(each.instance.name, 0) > 0.5]
+    return original(warm or records, get_load, demand, *others)
+
+
+@_replaces("admission.gate.Gate.leave", "leak|stuck")
+def client_that_leaves_stays_in_the_queue(original, gate, entry):
+    if entry not in gate.controller.waiting:
+        original(gate, entry)
+
+
+@_replaces("backends.proxy.http.response.Response.close", "abandoned")
+def disconnect_does_not_reach_the_engine(*_):
+    pass
