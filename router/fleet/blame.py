@@ -84,6 +84,10 @@ class EngineError(UnexplainedError):
     """An engine responded with an internal error, as engines do for some invalid input."""
 
 
+class EngineTimeoutError(DeadlineExceededError):
+    """An engine ended a request at a time limit that its operator has set. A retry would evade that limit."""
+
+
 class RolloutError(PeerUnavailableError):
     """An instance lacks the request's adapter, or the two instances have different versions of its adapter or weights."""
 

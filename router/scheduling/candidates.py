@@ -86,6 +86,14 @@ def _find_usable(registry: Registry, demand: Demand, failures: Failures, now: fl
             yield [Candidates((), (record,), allows_local=True)]
         return
     suspended = registry.ledger.find_suspended(demand.model, now)
+    if demand.is_prefill_only:
+        prefills = [registry.records[name] for name in registry.list_ready(demand.model, demand.engine, side=0)]
+        if available := _prefer_available(prefills, 0, {*failures.decodes, *failures.excluded}, suspended, now):
+            yield [Candidates((), available, allows_local=True)]
+        return
+    if demand.sibling_prefill:
+        others = set(registry.list_ready(demand.model, demand.engine, side=0)) - {demand.sibling_prefill}
+        yield _combine(registry, demand, failures, suspended | failures.pairs, suspended | others, now, now)
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
         yield from _find_pairs(registry, demand, failures, suspended, now)
     if demand.needs_handoff:
@@ -106,6 +114,8 @@ def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Tar
     def has_usable(records: Iterable[Record]) -> bool:
         return any(each.is_ready and not each.is_paused and each.instance.name not in excluded for each in records)
 
+    if demand.is_prefill_only:
+        return has_usable(registry.records[name] for name in registry.list_ready(demand.model, demand.engine, side=0))
     if demand.needs_handoff:
         return any(all(map(has_usable, sides)) for sides in registry.find_ready(demand.model, demand.engine))
     return has_usable(registry.find_standalone(demand.model, demand.engine))

@@ -29,6 +29,8 @@ class Demand:
         streams: The router sees when the first token is generated.
         prefetched_at: The instance that started to restore the prefix while the request was queued, if any.
         block_hashes: The prompt's hashes in the mirrors of KV events, by block size, for choosing a data-parallel rank.
+        sibling_prefill: The instance that has just prefilled another sample of the same request. It is used if it is available.
+        is_prefill_only: The request generates nothing, and a prefill instance must serve it alone.
     """
 
     model: str
@@ -46,6 +48,8 @@ class Demand:
     streams: bool = True
     prefetched_at: str = ""
     block_hashes: Mapping[int, Sequence[int]] = field(default_factory=dict)
+    sibling_prefill: str = ""
+    is_prefill_only: bool = False
 
     def release_hashes(self) -> None:
         """Free the hashes of a request that is streaming, and keep their block sizes.

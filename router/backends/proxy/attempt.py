@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
@@ -21,9 +20,9 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import find_message, find_stream_error, has_final_event, is_json, is_set
+from kvferry.router.backends.proxy.bodies import find_message, has_final_event, is_json, is_set
 from kvferry.router.backends.proxy.client import quote_response
-from kvferry.router.backends.proxy.endings import EndDetector, ends_generation, split_opening
+from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, EndDetector, ends_generation, split_opening
 from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.openings import has_token
@@ -32,7 +31,8 @@ from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.resume.backlog import Backlog
 from kvferry.router.backends.proxy.resume.moves import Movable
 from kvferry.router.backends.proxy.stream import read_events
-from kvferry.router.fleet.blame import EngineError, RefusedError, RolloutError
+from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
+from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, RefusedError, RolloutError
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
 
@@ -40,8 +40,6 @@ __all__ = ["ProxyAttempt"]
 
 M = TypeVar("M", bound=ProxyMonitor)
 
-_ERROR_EVENT = re.compile(rb'(?:(?:event|id|retry): .*\n)*data: \{"error"')
-_INTERNAL = re.compile(rb'"code": ?500\b')
 # How long the end of a response waits for the hand-off report.
 _REPORT_WAIT_SECONDS = 0.25
 
@@ -95,6 +93,10 @@ class ProxyAttempt(ABC, Generic[M]):
         if error.where.stage is Stage.HANDOFF:
             return await monitor.diagnose_handoff(error, self._pair, [*self._monitors.values()])
         if isinstance(error, RefusedError):
+            return error
+        if isinstance(error, EngineTimeoutError):
+            if refusal and not (self._run.has_output or self._is_arriving()):
+                request.refusal, request.status, request.headers = refusal
             return error
         if isinstance(error, PeerUnavailableError):
             error = await monitor.diagnose(error)
@@ -256,8 +258,8 @@ class ProxyAttempt(ABC, Generic[M]):
             if not events:
                 return
         if not self._has_output and (failure := self._find_failure(events)):
-            ending = b"" if events.endswith(sse.DONE) else sse.DONE
-            self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)
+            ending = b"" if events.endswith(sse.DONE) or self._call.path in TYPED_EVENT_PATHS else sse.DONE
+            self._refusals[self._decode] = self._opening + events + ending, response.status, filter_headers(response.headers)
             raise failure
         events, failure = await self._cut_at_failure(events)
         if failure and not events:
@@ -289,9 +291,18 @@ class ProxyAttempt(ABC, Generic[M]):
             await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), output)
 
     def _find_failure(self, event: bytes) -> Exception | None:
-        message = find_stream_error(event) if _ERROR_EVENT.match(event) else None
-        is_internal = _INTERNAL.search(event) is not None
-        return None if message is None else self._monitors[self._decode].client.classify_failure(message, is_internal=is_internal)
+        error = self._read_server_error(event)
+        if error is None:
+            return None
+        return self._monitors[self._decode].client.classify_failure(error.message, is_internal=error.status == 500)
+
+    def _read_server_error(self, events: bytes) -> ServerError | None:
+        """Return the error in a stream's first events that calls for a retry, if any."""
+        return read_server_error(events)
+
+    def _read_status(self, status: int, body: bytes) -> int:
+        """Return the status that an instance's error response stands for."""
+        return status
 
     async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
         """Return the output that precedes an ending which only looks regular, and the failure behind that ending, if any."""
@@ -336,17 +347,18 @@ class ProxyAttempt(ABC, Generic[M]):
             headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.origin is not None)
         client = self._monitors[name].client
         sent_at = self._now()
-        response = await client.open(self._call.path, headers, body, allowed=(500, 501))
+        response = await client.open(self._call.path, headers, body, allowed=(500, 501, 503))
         if response.status < 400:
             if reported := TokenizeTime.decode(response.headers.get(TOKENIZE_HEADER, "")):
                 self._run.timeline.note_tokenized("decode" if name == self._decode else "prefill", sent_at, reported)
             return response
         with response:
             refusal = await response.read()
-        self._refusals[name] = refusal, response.status, filter_headers(response.headers)
-        if response.status == 500:
-            raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
-        raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
+        status = self._read_status(response.status, refusal)
+        self._refusals[name] = refusal, status, filter_headers(response.headers)
+        if status >= 500 and status != 501:
+            raise client.classify_failure(quote_response(self._call.path, status, refusal), is_internal=status == 500)
+        raise InvalidRequestError(f"the engine refused the request with HTTP {status}")
 
 
 def _build_refusal(name: str, why: str) -> RefusedError:

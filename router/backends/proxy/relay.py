@@ -21,7 +21,7 @@ from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_ev
 from kvferry.router.backends.proxy.keep_alive import KeepAlive
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
-from kvferry.router.fleet.blame import EngineError
+from kvferry.router.fleet.blame import EngineError, EngineTimeoutError
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 
@@ -62,7 +62,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
         sampler.start(request)
     try:
         await _relay(request, exchange, edited)
-    except (InvalidRequestError, EngineError) as error:
+    except (InvalidRequestError, EngineError, EngineTimeoutError) as error:
         if request.refusal is None:
             raise
         refusal = type(error)(find_message(request.refusal) or error.what, where=error.where)

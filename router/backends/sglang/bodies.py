@@ -19,7 +19,12 @@ _ROUTING_FIELD = re.compile(r"(bootstrap|encoder)_.*|.*_transfer_params|decode_t
 _ID_FIELDS = ("rid", "request_id")
 # SGLang does not salt these, so they could refer to another tenant's state.
 _UNSALTED_FIELDS = (*_ID_FIELDS, "mm_hashes", "mm_content_hashes", "session_id")
-_STATEFUL_FIELDS = ("background", "previous_response_id", "session_params")
+# Fields that need state which outlasts a request, and what to do instead.
+_STATEFUL_FIELDS = {
+    "background": "Set stream instead, and keep the connection open.",
+    "previous_response_id": "Send the whole conversation as input; its prefix is cached.",
+    "session_params": "Send the whole prompt in each request; its prefix is cached.",
+}
 
 DECODE_ONLY_FIELDS = frozenset(
     {"stream", "stream_options", "return_token_ids", "return_prompt_token_ids"}
@@ -46,7 +51,8 @@ def sanitize(body: dict[str, Any], *, is_confined: bool) -> None:
     for name in [name for name in body if _ROUTING_FIELD.fullmatch(name) or (is_confined and name in _UNSALTED_FIELDS)]:
         del body[name]
     for name in filter(body.get, _STATEFUL_FIELDS):
-        raise InvalidRequestError(f"{name}: is not supported with SGLang", why="the two instances share no state", field=name)
+        why = "the two instances share no state"
+        raise InvalidRequestError(f"{name}: is not supported with SGLang", why=why, hint=_STATEFUL_FIELDS[name], field=name)
 
 
 def add_order(path: str, body: Mapping[str, Any], order: Mapping[str, Any], room: int) -> Mapping[str, Any]:

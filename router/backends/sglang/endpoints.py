@@ -1,4 +1,4 @@
-"""The SGLang endpoints that the router proxies. SGLang's administrative routes are deliberately absent."""
+"""The SGLang endpoints that the router proxies. :mod:`refused_routes` has the others."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from kvferry.errors import InvalidRequestError
 from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
@@ -14,11 +15,11 @@ from kvferry.router.backends.proxy.bodies import parse, read, write
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.raw import release
 from kvferry.router.backends.proxy.request import Call
-from kvferry.router.backends.sglang import bodies, samples, token_outputs
+from kvferry.router.backends.sglang import bodies, health, samples, token_outputs
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.fanout import Fanout
 from kvferry.router.backends.sglang.named_ranks import RANK
-from kvferry.router.backends.sglang.request import SPLIT_PATHS, SglangRequest
+from kvferry.router.backends.sglang.request import SCORING_PATHS, SPLIT_PATHS, SglangRequest
 
 __all__ = ["create"]
 
@@ -27,16 +28,29 @@ _TEXT_PATHS = (
     *("/parse_function_call", "/separate_reasoning"),
 )
 _SERVER_INFO_PATHS = ("/server_info", "/get_server_info")
-_INFO_PATHS = (*_SERVER_INFO_PATHS, "/model_info", "/get_model_info", "/v1/loads", "/health_generate")
+_INFO_PATHS = (*_SERVER_INFO_PATHS, "/model_info", "/get_model_info", "/v1/loads", "/openapi.json")
 _OVERRIDE_PREFIX = "x-override-"  # SGLang can take the bootstrap fields from such headers.
+_ALLOWED_OVERRIDES = ("x-override-priority", "x-override-conversation-id")
 
 
 def create(backend: SglangBackend) -> list[Endpoint]:
     return [
-        *(Endpoint(path, partial(_proxy, backend, path)) for path in (*SPLIT_PATHS, *_TEXT_PATHS)),
+        *(Endpoint(path, partial(_proxy, backend, path)) for path in (*SPLIT_PATHS, *SCORING_PATHS, *_TEXT_PATHS)),
         *(Endpoint(path, partial(_get_info, backend, path), "GET") for path in _INFO_PATHS),
-        Endpoint("/generate", partial(_proxy, backend, "/generate"), "PUT"),
+        *(Endpoint(path, partial(_proxy, backend, path), "PUT") for path in ("/generate", "/v1/rerank")),
+        Endpoint("/invocations", partial(_invoke, backend)),
+        Endpoint("/health_generate", partial(health.serve_health_generate, backend), "GET"),
+        Endpoint("/ping", partial(health.serve_ping, backend), "GET"),
     ]
+
+
+async def _invoke(backend: SglangBackend, exchange: Exchange, raw: bytes) -> None:
+    """Serve SageMaker's route as the one that SGLang would pass the request to."""
+    fields = set(await offload(len(raw), read, raw))
+    if fields.isdisjoint(("messages", "prompt")):
+        why = "a disaggregated SGLang serves only chats and completions there"
+        raise InvalidRequestError("/invocations needs messages or a prompt", why=why, hint="Set one of the two fields.")
+    await _proxy(backend, "/v1/chat/completions" if "messages" in fields else "/v1/completions", exchange, raw)
 
 
 async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: bytes) -> None:
@@ -71,6 +85,10 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]
     if RANK_HEADER in exchange.headers and path in SPLIT_PATHS:  # As a header, it would override the field on both instances.
         body[RANK] = exchange.headers[RANK_HEADER]
     salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))
+    if salt and path in SCORING_PATHS:
+        why = "SGLang has no cache_salt for it"
+        hint = "Use /generate with token_ids_logprob."
+        raise InvalidRequestError(f"{path} does not support namespaces", why=why, hint=hint, field="cache_salt")
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
     return samples.split(path, body)
@@ -101,4 +119,8 @@ def _derive_salt(exchange: Exchange, kv_namespace: object, given: Any) -> str | 
 
 def _build_headers(exchange: Exchange) -> dict[str, str]:
     headers = relay.build_headers(exchange).items()
-    return {name: value for name, value in headers if name != RANK_HEADER and not name.startswith(_OVERRIDE_PREFIX)}
+    return {name: value for name, value in headers if not _is_reserved(name)}
+
+
+def _is_reserved(header: str) -> bool:
+    return header == RANK_HEADER or (header.startswith(_OVERRIDE_PREFIX) and header not in _ALLOWED_OVERRIDES)

@@ -1,4 +1,7 @@
-"""Runs the samples of a request as separate requests, each with its own placement, hand-off and retries."""
+"""Runs the samples of a request as separate requests, each with its own decode instance, hand-off and retries.
+
+As on a single server, the prompt is computed once: the other samples wait until the first has put it into the prefix cache.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +26,8 @@ class Fanout:
 
     def __init__(self, create: Callable[[int], SglangRequest], num_samples: int) -> None:
         self.first = create(0)
+        self._may_follow = asyncio.Event()
+        self.first.may_follow = self._may_follow
         self._create = create
         self._num_samples = num_samples
         self._requests: list[SglangRequest] = []
@@ -46,6 +51,7 @@ class Fanout:
                 if isinstance(output, Exception):
                     first.refusal = request.refusal
                     raise output
+                self._may_follow.set()  # The first sample's output can overtake the response to its prefill.
                 if output is None:
                     num_complete += 1
                 elif not request.is_stream:
@@ -62,7 +68,7 @@ class Fanout:
 
     async def _work(self, pending: Iterator[int]) -> None:
         for index in pending:
-            request = self._create(index) if index else self.first
+            request = await self._create_follower(index) if index else self.first
             request.run.permit.tenant = self.first.run.permit.tenant
             request.run.client_read_at = self.first.run.client_read_at
             self._requests.append(request)
@@ -74,6 +80,12 @@ class Fanout:
                 await self._queue.put((index, request, error))
                 return
             await self._queue.put((index, request, None))
+
+    async def _create_follower(self, index: int) -> SglangRequest:
+        await self._may_follow.wait()
+        request = self._create(index)
+        request.first_sample = self.first
+        return request
 
     def _count_tokens(self) -> None:
         """Add up the samples' tokens, unless the response's usage has done so."""

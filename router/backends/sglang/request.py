@@ -16,15 +16,17 @@ from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableErr
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
-from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, splice
+from kvferry.router.backends.proxy.bodies import find_message, is_set, serialize_prompt, splice
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
-from kvferry.router.backends.sglang import bodies, named_ranks, prefixes, token_outputs
+from kvferry.router.backends.proxy.stream_errors import ServerError
+from kvferry.router.backends.sglang import bodies, errors, named_ranks, prefixes, token_outputs
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
 from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
+from kvferry.router.fleet.blame import EngineTimeoutError
 from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
 from kvferry.router.request import steps
 from kvferry.router.scheduling.policy import Demand
@@ -33,14 +35,12 @@ from kvferry.types import RequestId
 __all__ = ["SPLIT_PATHS", "SglangRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
+SCORING_PATHS = ("/v1/score", "/v1/rerank", "/v1/decisions", "/v1/systemone")
+"""These read a prompt's logits and generate nothing, which a prefill instance does alone."""
 
 # SGLang refuses `return_token_ids` in a chat stream. kvferry's plugin adds the IDs if it sees this header.
 _CHAT_PATH = "/v1/chat/completions"
 _CHAT_IDS_HEADER = "x-kvferry-token-ids"
-_TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
-_WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
-# The error message of a failed stream on the Messages or Responses API. The latter's event also repeats parts of the request.
-_TYPED_ERROR = re.compile(rb'event: (?:error|response\.failed)\n.*?"error": ?\{[^{}]*?"message": ?"((?:[^"\\]|\\.)*)')
 _EMPTY_MESSAGE_START = re.compile(rb'event: message_start\n.*"input_tokens": ?0\b.*\n\n')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
@@ -49,7 +49,6 @@ _DECODE_ERROR_SECONDS = 0.25
 _ABORT_SECONDS = 10.0
 _UNEXPLAINED_SECONDS = 0.25
 _UNRECORDED_OUTPUTS = (token_outputs.HIDDEN_STATES, token_outputs.ROUTED_EXPERTS, "return_indexer_topk", "return_sampling_mask")
-_ABORT_REASON = "Aborted by AbortReq"
 
 
 class SglangRequest(ProxyRequest[SglangBackend]):
@@ -59,6 +58,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         prefill_output: What completes the output of the current attempt, if the request needs that.
         bootstrap: The host and port of the latest prefill instance's bootstrap server.
         is_sample: It is one of several samples of a prompt. They follow the history, so that not each is tokenized.
+        first_sample: For a later sample, the first one, whose prefill instance has the prompt in its cache.
+        may_follow: For a first sample, an event that is set once the others gain nothing more by waiting for it.
         visited: The instances that have received an attempt, and may therefore still know the request's ID.
     """
 
@@ -67,6 +68,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     prefill_output: PrefillOutput | None = None
     bootstrap = ("", 0)
     is_sample = False
+    first_sample: SglangRequest | None = None
+    may_follow: asyncio.Event | None = None
     visited: frozenset[str] = frozenset()
 
     @property
@@ -95,6 +98,10 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             if not may_be_listed and self._model != ANY_MODEL:
                 raise self._backend.cluster.catalog.explain_unknown(self._model)
         demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
+        if self.call.path in SCORING_PATHS:
+            return replace(demand, is_prefill_only=True, prompt_bytes=self.call.size)
+        if sibling := self._find_sibling_prefill():
+            return replace(demand, sibling_prefill=sibling, hit_ratios={**hits, sibling: 1.0})
         if not splits or self._backend.history is None or self.is_resumed:
             return demand
         if self.is_sample or bodies.is_batch(self.call.body):
@@ -102,6 +109,12 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             return self._add_homes(demand)
         refined = await prefixes.refine(self._backend, demand, self.call)
         return self._add_homes(demand) if refined is demand else refined
+
+    def _find_sibling_prefill(self) -> str | None:
+        """Return the instance that caches the prompt because it has prefilled the first sample, if any."""
+        pair = self.first_sample.run.pair if self.first_sample and not self.is_resumed else None
+        monitor = self._backend.monitors.get(pair.prefill.name) if pair else None
+        return monitor.client.name if monitor and monitor.has_prefix_cache else None
 
     def _find_trail_obstacle(self) -> str | None:
         if name := next((each for each in _UNRECORDED_OUTPUTS if is_set(self.call.body, each)), None):
@@ -126,6 +139,11 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             named = named_ranks.resolve(call.body, prefill.num_ranks, decode.num_ranks)
             attempt.named = dict(zip(pair.key, named, strict=True))
             self.bootstrap = (prefill.bootstrap_host, prefill.bootstrap_port)
+        if self.may_follow and not prefill.has_prefix_cache:
+            self.may_follow.set()
+        if self.first_sample and not self.visited and pair.prefill.name == self._find_sibling_prefill():
+            name = pair.prefill.name
+            attempt.named[name] = self.first_sample._ranks.get(name, attempt.named[name])
         if flight and self._backend.history is not None and not bodies.is_batch(call.body):
             attempt.ranks.assign(flight, self._prefixes, attempt.named)
         if call.audit:
@@ -174,6 +192,8 @@ class _Attempt(ProxyAttempt[Monitor]):
             await self._report_abort(answer)  # The decode instance may never learn of it.
         else:
             self._feedback.note_prefill(answer)
+            if self._sglang_request.may_follow:
+                self._sglang_request.may_follow.set()
             if self._request.misses and not self._is_resumed:
                 self._request.misses.note_prefill(answer)
 
@@ -191,7 +211,9 @@ class _Attempt(ProxyAttempt[Monitor]):
             await asyncio.wait(
                 {self._prefilled}, timeout=_ABORT_SECONDS if "abort" in error.why.lower() else _UNEXPLAINED_SECONDS
             )
-            if _ABORT_REASON not in error.why:
+            if self._prefill in self._refusals and not self._has_send_failed:
+                await asyncio.Future()  # The prefill instance's own error broke the transfer, and decides what follows.
+            if errors.ABORT_REASON not in error.why:
                 raise
             if self._prefilled.done() and self._prefilled.result():
                 await self._report_abort(self._prefilled.result())
@@ -215,7 +237,10 @@ class _Attempt(ProxyAttempt[Monitor]):
         return is_aborted(self._call.path, body)
 
     async def _judge(self, withheld: Withheld) -> Exception | None:
-        """Also end a stream that is aborted during its failover. Another attempt would undo the abort."""
+        """Also end a stream that reaches a time limit, or is aborted during its failover. Another attempt would undo either."""
+        if errors.is_deliberate(withheld.message, has_output=self._has_output) and not self._is_arriving():
+            error = EngineTimeoutError("the engine ended the request", where=Where(peer=self._decode), why=withheld.message)
+            return None if withheld.events else error
         if not withheld.status and not withheld.events and not self._is_arriving():
             return self._build_decode_abort()
         return await super()._judge(withheld)
@@ -269,14 +294,21 @@ class _Attempt(ProxyAttempt[Monitor]):
         return body, fields
 
     async def _open(self, name: str, body: Outgoing | None) -> Response:
-        """Also recognize a failed transfer on ``/v1/responses``, which wraps the scheduler's 500 in a 400."""
+        """Also recognize that the request has reached the engine's time limit."""
         self._sglang_request.visited |= {name}
         try:
             return await super()._open(name, body)
-        except InvalidRequestError:
-            if name not in self._refusals or not _WRAPPED_TRANSFER_ERROR.match(refusal := self._refusals[name][0]):
-                raise
-            raise PeerUnavailableError("the instance failed", why=refusal.decode(errors="replace")) from None
+        except PeerUnavailableError:
+            message = find_message(self._refusals[name][0]) if name in self._refusals else None
+            if message and errors.is_deliberate(message, has_output=False):
+                raise EngineTimeoutError("the engine ended the request", where=Where(peer=name), why=message) from None
+            raise
+
+    def _read_status(self, status: int, body: bytes) -> int:
+        return errors.read_status(self._call.path, status, body)
+
+    def _read_server_error(self, events: bytes) -> ServerError | None:
+        return errors.read_opening_error(events)
 
     async def _report_abort(self, answer: bytes) -> None:
         """End the request as a single server would after ``/abort_request``. A retry would undo the operator's abort."""
@@ -294,8 +326,6 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and (self._prefilled is not None or self._offer):
-            if self._request.is_stream and (message := _find_opening_error(output)):
-                raise PeerUnavailableError("the instance failed", where=Where(peer=self._decode), why=message)
             if self._prefilled and self._sglang_request.needs_prefill_output and not self._is_resumed:
                 await self._keep_prefill_output(self._prefilled)
             self._is_answered = True
@@ -316,25 +346,12 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._sglang_request.prefill_output = PrefillOutput(answer, echoes=is_set(body, "echo"), hidden_mode=hidden_mode)
 
 
-def _find_opening_error(events: bytes) -> str | None:
-    """Return the failure in a stream's first events that calls for a retry, if any.
-
-    Errors of the Messages and Responses APIs have no status code, so a failed transfer is recognized by its message. SGLang also
-    reports an operator's abort as one, which the client is to get.
-    """
-    error = _TYPED_ERROR.search(events)
-    if error is None:
-        return find_stream_error(events)
-    message = error[1].decode(errors="replace")
-    return message if _TRANSFER_ERROR.search(message) and _ABORT_REASON not in message else None
-
-
 @contextlib.contextmanager
 def _attribute_to_pair() -> Iterator[None]:
     """Blame a failed transfer on the pair, because the instance that reports it may be the healthy one."""
     try:
         yield
     except PeerUnavailableError as error:
-        if not (found := _TRANSFER_ERROR.search(error.why)):
+        if not (found := errors.TRANSFER_ERROR.search(error.why)):
             raise
         raise PeerUnavailableError("the KV transfer failed", where=Where(stage=Stage.HANDOFF), why=found[0]) from None

@@ -30,7 +30,9 @@ def split(path: str, body: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     if type(n) is not int or n < 2 or any(each.get("n") != n or each.get("beam_width") not in (None, 1) for each in groups):
         return [body]
     if n > _MAX_SAMPLES:
-        raise InvalidRequestError(f"n: must be at most {_MAX_SAMPLES} with SGLang", field="n")
+        why = "each sample is a request of its own"
+        hint = "Divide the samples among several requests."
+        raise InvalidRequestError(f"n: must be at most {_MAX_SAMPLES} with SGLang", why=why, hint=hint, field="n")
     common = {name: value for name, value in body.items() if name != "rid"}  # SGLang draws an ID for each sample too.
     if isinstance(salts := body.get("cache_salt"), tuple) and len(salts) == 1 and not is_batch(body):
         common["cache_salt"] = salts[0]

@@ -43,6 +43,7 @@ def adapt(path: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def make_refusal(field: str, why: str, hint: str = "") -> InvalidRequestError:
+    hint = hint or "Omit the field, or use a server without --disaggregation-mode."
     return InvalidRequestError(f"{field}: is not available for this request with SGLang", why=why, hint=hint, field=field)
 
 

@@ -1,4 +1,4 @@
-"""Patches SGLang's Messages API to report a failed hand-off as its other routes do."""
+"""Patches SGLang's Messages API to report a failed hand-off or a timeout as its other routes do."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from sglang.srt.entrypoints.anthropic import serving
 
+from kvferry.common.protocol.retries import RUNNING_TIMEOUT, WAITING_TIMEOUT
 from kvferry.workers.engine_check import intercept
 
 
@@ -18,5 +19,7 @@ def report_transfer_errors() -> None:
 
 
 def _keep_transfer_error(scrub: Callable[[str, int], str], message: str, status_code: int) -> str:
+    if message in (RUNNING_TIMEOUT, WAITING_TIMEOUT):
+        return message
     start = message.find("KVTransferError")
     return message[start:] if start >= 0 and status_code == 500 else scrub(message, status_code)
