@@ -87,6 +87,7 @@ services:
       KVFERRY_HTTP_CERT_FILE: /tls/tls.crt
       KVFERRY_HTTP_KEY_FILE: /tls/tls.key
       KVFERRY_API_KEYS_FILE: /keys/api-keys.toml
+      KVFERRY_STOP_SECONDS: 25s # within stop_grace_period
       # For `docker compose exec router kvferry blocks`.
       KVFERRY_ROUTER: https://localhost:8000
       KVFERRY_HTTP_CA_FILE: /tls/ca.crt

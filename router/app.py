@@ -64,7 +64,7 @@ class Router:
         self._admission = Admission(config, self.cluster)
         self.admin = AdminService(config, self._admission, self.backend, self.authenticator.get_audit_key)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
-        self._stop_seconds = config.stop_seconds
+        self._stop_seconds = config.choose_stop_seconds()
         self._keep_alive_seconds = config.keep_alive_timeout
         self._stopping = asyncio.Event()
         cors = Cors(config.allowed_origins)

@@ -15,9 +15,11 @@ from kvferry.config.admission import AdmissionOptions, objective_warnings
 from kvferry.config.choices import Engine, Placement, SharePrompts
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
+    DefaultNumber,
     cluster_option,
     host_option,
     http_option,
+    is_unset,
     parse_timeout,
     placement_option,
     port_option,
@@ -25,6 +27,7 @@ from kvferry.config.common import (
     routing_option,
 )
 
+_SHARED_STOP_SECONDS = 1800.0
 _file_option = partial(option, None, group="security", metavar="FILE")
 
 # Load balancers keep idle connections for up to about an hour. A request that is sent while the router closes one is lost.
@@ -129,7 +132,10 @@ class RouterConfig(AdmissionOptions):
         metavar="ORIGIN",
     )
     stop_seconds: float = http_option(
-        25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
+        DefaultNumber(25),
+        "Grace period for requests in flight after SIGTERM. A second signal aborts them.",
+        parse_duration,
+        default_text="30m with a Redis directory, else 25s",
     )
     placement: Placement = placement_option()
     placement_plugin: str = routing_option(
@@ -188,10 +194,11 @@ class RouterConfig(AdmissionOptions):
     )
     link_steering: bool = routing_option(True, "Steer requests and rails away from links with an open incident.")
     audit_rate: float = routing_option(
-        0.0,
+        DefaultNumber(0.005),
         "Fraction of requests whose KV is compared with a recomputation in the background, and the most that this may add to "
-        "the prefill work. 0.005 is recommended, and 0 turns it off. Applies to vLLM and SGLang.",
+        "the prefill work. 0 turns it off. Applies to vLLM and SGLang.",
         _parse_audit_rate,
+        default_text="0.005 with KVFERRY_AUDIT_KEY, else 0",
         metavar="FRACTION",
     )
     http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
@@ -208,6 +215,11 @@ class RouterConfig(AdmissionOptions):
     engine_api_key_file: Path | None = _file_option(
         "File with the engines' own API key. It is sent with health checks and, with --api-keys-file, with clients' requests."
     )
+
+    def choose_stop_seconds(self) -> float:
+        """Return the grace period. Streams cannot move to another router, but the only router must restart soon."""
+        has_peers = "://" in self.directory
+        return _SHARED_STOP_SECONDS if has_peers and is_unset(self.stop_seconds) else self.stop_seconds
 
     def warnings(self) -> Iterator[str]:
         yield from objective_warnings(self.ttft_objective, self.tpot_objective)

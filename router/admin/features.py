@@ -53,6 +53,7 @@ class FeatureTracker:
     """Keeps ``features_off`` current in the records of the instances that are ready."""
 
     def __init__(self, cluster: Cluster, backends: Sequence[ProxyBackend[Any]], events: EventLog) -> None:
+        self.requires_audits = True  # Whether an instance that cannot take part in the continuous audit is a fault.
         self._cluster = cluster
         self._backends = backends
         self._events = events
@@ -103,7 +104,7 @@ class FeatureTracker:
             has_other_connector=monitor.has_rust_frontend and _has_other_connector(backend, monitor),
             lacks_cache=backend.history is not None and monitor.mirror is None,
             requires_key=monitor.requires_key,
-            is_audited=backend.sampler is not None,
+            is_audited=backend.sampler is not None and self.requires_audits,
         )
         features_off = list_features_off(seen)
         label = record.instance.label

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from pydantic_core import to_json
 from kvferry import __version__
 from kvferry.common.logs import shown
 from kvferry.config import RouterConfig
+from kvferry.config.common import is_unset
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin import overview
 from kvferry.router.admin.audits import audit_prompt
@@ -41,7 +43,7 @@ from kvferry.router.admin.traffic import Traffic
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
-from kvferry.router.audit.sampling import ContinuousAudit
+from kvferry.router.audit.sampling import ContinuousAudit, choose_rate
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.misses.causes import Cause
 from kvferry.security import get_credentials, list_warnings
@@ -106,12 +108,13 @@ class AdminService:
             backend.list_engine_caches,
         )
         self.features = FeatureTracker(cluster, (backend.vllm, backend.sglang), self.events)
+        self.features.requires_audits = not is_unset(config.audit_rate)
         self._auditor = Auditor((backend.vllm, backend.sglang), get_audit_key)
         self._findings = Findings(cluster, self.fleet, self._auditor, self.events)
         self.continuous_audit: ContinuousAudit | None = None
-        if config.audit_rate:
+        if audit_rate := choose_rate(config.audit_rate, os.environ):
             self._auditor.require_key()
-            self.continuous_audit = ContinuousAudit(config.audit_rate, cluster, self._auditor, self._findings.act)
+            self.continuous_audit = ContinuousAudit(audit_rate, cluster, self._auditor, self._findings.act)
             backend.vllm.sampler = backend.sglang.sampler = self.continuous_audit
         self._config = config
         self._admission = admission

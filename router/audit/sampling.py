@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from kvferry.common.protocol.audits import Action
+from kvferry.common.protocol.audits import KEY_VARIABLE, Action
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.sketches import Outcome
+from kvferry.config.common import is_unset
 from kvferry.errors import KvferryError
 from kvferry.router.audit.auditor import Audit, Auditor
 from kvferry.router.backends.proxy.request import ProxyRequest
@@ -22,8 +24,14 @@ log = logging.getLogger(__name__)
 _PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/generate")
 _MAX_MARKED = 8
 OVERHEAD_TOKENS = 128  # Charged for an audit's sketches and its small requests.
+_WARM_UP_TOKENS = 1024
 _MAX_SAVED_TOKENS = 1 << 17
 _BYTES_PER_TOKEN = 4
+
+
+def choose_rate(configured: float, environ: Mapping[str, str]) -> float:
+    """Return the rate of the continuous audit. The default applies only to a fleet that was given a key for audits."""
+    return 0.0 if is_unset(configured) and not environ.get(KEY_VARIABLE, "").strip() else configured
 
 
 class Budget:
@@ -52,6 +60,8 @@ class ContinuousAudit:
     ) -> None:
         self._rate = rate
         self._budget = Budget(rate)
+        if is_unset(rate):  # Audits that no one has asked for must be earned first, so a fleet that is nearly idle has none.
+            self._budget.spend(_WARM_UP_TOKENS)
         self._cluster = cluster
         self._auditor = auditor
         self._act = act
@@ -61,7 +71,7 @@ class ContinuousAudit:
 
     def start(self, request: ProxyRequest[Any]) -> None:
         is_drawn = random.random() < self._rate and request.call.path in _PATHS
-        if is_drawn and self._num_marked < _MAX_MARKED and self._has_room():
+        if is_drawn and self._num_marked < _MAX_MARKED and self._has_room() and self._is_wanted():
             self._num_marked += 1
             request.call.audit = self._auditor.create_mark(Action.SKETCH)
 
@@ -98,6 +108,15 @@ class ContinuousAudit:
                 await self._act(audit, request)
         finally:
             self._counters[audit.verdict.outcome].inc()
+
+    def _is_wanted(self) -> bool:
+        """Return whether to sample now. At the default rate, that waits until every instance can be audited."""
+        if not is_unset(self._rate):
+            return True
+        for record in self._cluster.registry.records.values():
+            if any(off.feature in (OptionalFeature.AUDITS, OptionalFeature.FEATURE_REPORT) for off in record.features_off):
+                return False
+        return True
 
     def _has_room(self) -> bool:
         return self._budget.is_available and not self._cluster.gate.controller.waiting
