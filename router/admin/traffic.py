@@ -78,6 +78,10 @@ class Traffic:
                 error.request_id = example.request_id
                 error.failure.message = example.message
         self._add_loads(response, tenant)
+        if response.samples:  # The step in progress may be too short for a mean.
+            response.samples[-1].num_queued = sum(
+                each.num_queued for each in response.models if request.model in ("", each.model)
+            )
         for label, name in sorted(self._tenant_names.read().items()):
             response.tenant_choices.add(label=label, tenant=name)
         return response

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum
+from typing import Self
 
 from kvferry.errors import OverloadedError, Stage, Where
 
@@ -21,6 +22,12 @@ class RejectedError(OverloadedError):
 
     cause = Cause.FULL
     limit = ""
+
+    def after(self, seconds: float) -> Self:
+        timed = super().after(seconds)
+        timed.cause = self.cause
+        timed.limit = self.limit
+        return timed
 
 
 _MESSAGES = {

@@ -26,6 +26,7 @@ from kvferry.router.request.ttft import TtftStage, split_ttft
 
 access = logging.getLogger("kvferry.router.access")
 
+_TIMER_SLACK_SECONDS = 0.01  # uvloop may run a timer slightly early.
 # The outcomes that are not failures.
 _STATUSES = {"ok": 200, Reason.CANCELLED.value: HTTP[Reason.CANCELLED].status}
 
@@ -35,6 +36,7 @@ class Recordable(Protocol):
 
     id: str
     arrived: float
+    idle_seconds: float
     request: web.Request
     response: web.StreamResponse
     principal: Principal
@@ -83,6 +85,7 @@ class Accounting:
         self._metrics = cluster.metrics
         self._now = cluster.clock.now
         self._cluster = cluster
+        self._config = config
         self.accounts = Accounts({each.namespace for each in config.tenant_weight}, self._remove_series)
         self._series: dict[Account, _AccountSeries] = {}
         self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
@@ -122,7 +125,10 @@ class Accounting:
         count.inc()
         duration.observe(seconds)
         if exchange.outcome not in _STATUSES:
-            exchange.failure = describe_failure(exchange.response, exchange.error)
+            failure = describe_failure(exchange.response, exchange.error)
+            exchange.failure = failure._replace(limit=failure.limit or self._find_limit(exchange, seconds))
+        elif exchange.failure:  # An engine's error event. The released series above count its stream as complete.
+            exchange.outcome = "refused"
         account = exchange.account = self.find_account(exchange)
         if account not in self._series:
             self._series[account] = _AccountSeries(self._metrics, account)
@@ -134,6 +140,18 @@ class Accounting:
             self._observe_latency(exchange, exchange.run, series)
         if tracing.is_enabled() or access.isEnabledFor(logging.INFO):
             _log(exchange, endpoint, seconds)
+
+    def _find_limit(self, exchange: Recordable, seconds: float) -> str:
+        """Return the setting that a failed request has exceeded, apart from those of admission control."""
+        config = self._config
+        if exchange.outcome == "too_large":
+            return f"--max-body-bytes {config.max_body_bytes}"
+        if exchange.outcome != Reason.DEADLINE_EXCEEDED.value:
+            return ""
+        seconds += _TIMER_SLACK_SECONDS
+        if config.request_timeout and seconds >= config.request_timeout:
+            return f"--request-timeout {config.request_timeout:g}s"
+        return f"--idle-timeout {exchange.idle_seconds:g}s" if seconds >= exchange.idle_seconds else ""
 
     def _count_tokens(self, run: Run[Any], series: _AccountSeries) -> None:
         if run.prompt_tokens:

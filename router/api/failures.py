@@ -24,8 +24,9 @@ _MODEL_FIELD = re.compile(rb'"model"\s{0,8}:\s{0,8}"([!#-\[\]-~]{1,128})"')
 _MESSAGE_FIELD = re.compile(rb'"(?:message|detail|error)": ?("(?:[^"\\]|\\.)*"?)')
 # Pydantic's validation errors go on to quote the request, with its prompt and its salt.
 _QUOTED_INPUT = re.compile(r"""(['"]input['"]:|input_value=).*""", re.DOTALL)
-_LIMIT_FLAG = re.compile(r"--(max-[a-z-]+|[a-z]+-(timeout|objective))")
-_LIMIT_STATUSES = (413, 429, 504)
+# Only the start of an event counts, because a response may repeat a tool's schema with a property of that name.
+_ERROR_OBJECT = re.compile(rb'^data: ?\{(?:"type": ?"error", ?)?"error": ?\{|^event: (?:error|response\.failed)$', re.MULTILINE)
+_ERROR_STATUS = re.compile(rb'"(?:code|status_code)": ?([45]\d\d)\b')
 
 
 class Failure(NamedTuple):
@@ -44,13 +45,22 @@ class Failure(NamedTuple):
 def describe_failure(response: web.StreamResponse, error: KvferryError | None) -> Failure:
     """Describe the router's ``error``, or else the error in ``response``, which may be an engine's."""
     status = HTTP[error.reason].status if error and response.status < 400 else response.status
-    message = str(error) if error else _read_message(response)
-    message = _QUOTED_INPUT.sub("…", message[:_MAX_MESSAGE_CHARS])
-    message = redact_headers(redact(message)).encode(errors="replace").decode()
-    limit = getattr(error, "limit", "")
-    if not limit and status in _LIMIT_STATUSES and (flag := _LIMIT_FLAG.search(message)):
-        limit = flag[0]
-    return Failure(status, message, limit)
+    if error:
+        return Failure(status, _sanitize(str(error)), getattr(error, "limit", ""))
+    body = response.body if isinstance(response, web.Response) else None
+    message = _read_message(body) if isinstance(body, bytes) else ""
+    return Failure(status, message or response.reason)
+
+
+def find_error_event(events: bytes) -> Failure | None:
+    """Describe the error with which an engine ends its stream, if these events have one."""
+    if b"error" not in events or (found := _ERROR_OBJECT.search(events)) is None:
+        return None
+    error = events[found.start() : found.start() + _MAX_ERROR_BYTES]
+    message = _read_message(error)
+    status = _ERROR_STATUS.search(error)
+    default_status = 400 if b'"invalid_request_error"' in error else 500
+    return Failure(int(status[1]) if status else default_status, message or "the engine ended the stream with an error")
 
 
 async def skim_model(received: bytes | bytearray, rest: StreamReader) -> str:
@@ -71,9 +81,13 @@ async def skim_model(received: bytes | bytearray, rest: StreamReader) -> str:
     return found[1].decode() if found else ""
 
 
-def _read_message(response: web.StreamResponse) -> str:
-    body = response.body if isinstance(response, web.Response) else None
-    if isinstance(body, bytes) and (found := _MESSAGE_FIELD.search(body, 0, _MAX_ERROR_BYTES)):
+def _read_message(body: bytes) -> str:
+    if found := _MESSAGE_FIELD.search(body, 0, _MAX_ERROR_BYTES):
         with contextlib.suppress(ValueError):
-            return str(from_json(found[1], allow_partial="trailing-strings"))
-    return response.reason
+            return _sanitize(from_json(found[1], allow_partial="trailing-strings"))
+    return ""
+
+
+def _sanitize(message: str) -> str:
+    message = _QUOTED_INPUT.sub("…", message[:_MAX_MESSAGE_CHARS])
+    return redact_headers(redact(message)).encode(errors="replace").decode()

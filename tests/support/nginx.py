@@ -13,7 +13,7 @@ from tests.support.daemons import ROOT
 from tests.system.e2e.cluster_process import wait_until
 
 USER = "operator"
-PASSWORD = "open-sesame"
+PASSWORD = "open-sesame"  # noqa: S105
 BARE = "events { worker_connections 4096; } http { server { listen 443; location / { proxy_pass http://127.0.0.1:8000; } } }"
 [RECIPE] = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deploy/proxy.md").read_text(), re.DOTALL)
 
@@ -34,7 +34,9 @@ def run_nginx(config, router_url, folder):
     process = subprocess.Popen([program, "-p", folder, "-c", folder / "nginx.conf"])
     try:
         wait_until((folder / "pid").exists, 30, "nginx listens")
-        yield f"https://{address}/llm" if "ssl_certificate" in config else f"http://{address}"
+        scheme = "https" if " ssl " in config else "http"
+        prefix = "/llm" if "/llm/" in config else ""
+        yield f"{scheme}://{address}{prefix}"
     finally:
         process.kill()
         process.wait()

@@ -12,6 +12,7 @@ from kvferry.router.admin.series import TimeSeries
 from kvferry.router.api.failures import Failure
 from kvferry.router.api.labels import Account
 from tests.fakes.cluster import eventually
+from tests.fakes.streams import CHAT, TOOLS, encode, frame, serve_streams
 from tests.fakes.vllm import INVALID, vllm_cluster
 
 KEY = "test-admin-key-0123456789"
@@ -69,6 +70,7 @@ async def test_rejections_need_attention_and_show_their_model_tenant_and_limit()
         ]
         assert "acme" not in str(series)
         [error] = series["errors"]
+        assert error["failure"]["limit"].startswith("--max-requests 1")
         request = (await call(router, "ExplainRequest", requestId=error["requestId"]))["request"]
         assert (request["model"], request["tenant"], request["failure"]) == ("m", "acme", error["failure"])
         assert error["failure"]["message"] == refusal.json()["error"]["message"]
@@ -82,7 +84,7 @@ async def test_request_that_is_refused_unread_shows_a_model_that_follows_its_pro
     async with two_models(max_body_bytes=1000) as router:
         await router.http.post("/v1/completions", json={"prompt": '"model": "m" ' * 30_000, "model": "n"})
         [request] = (await call(router, "ListRequests", model="n"))["requests"]
-        assert (request["failure"]["status"], request["failure"]["limit"]) == (413, "--max-body-bytes")
+        assert (request["failure"]["status"], request["failure"]["limit"]) == (413, "--max-body-bytes 1000")
 
 
 async def test_engine_errors_are_shown_without_the_request_that_they_quote():
@@ -95,6 +97,41 @@ async def test_engine_errors_are_shown_without_the_request_that_they_quote():
             [error] = (await call(router, "GetTimeSeries", key=key))["errors"]
             assert request["failure"] == error["failure"]
             assert (error["failure"]["status"], error["failure"]["message"].partition("can't open ")[2]) == (500, rest)
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+@pytest.mark.parametrize(
+    ("path", "ending"),
+    [
+        ("/v1/chat/completions", b'data: {"error": {"message": "out of luck", "code": 500}}\n\ndata: [DONE]\n\n'),
+        ("/v1/messages", b'event: error\ndata: {"type": "error", "error": {"type": "api_error", "message": "out of luck"}}\n\n'),
+    ],
+    ids=["chat", "messages"],
+)
+async def test_stream_that_its_engine_ends_with_an_error_has_failed(kind, path, ending):
+    async def fail_midway(events):
+        yield frame(b"".join(map(encode, events[:4])))
+        await has_started.wait()
+        yield frame(ending)
+
+    has_started = asyncio.Event()
+    async with serve_streams(kind) as (cluster, engine):
+        engine.scripts = [fail_midway]
+        async with cluster.http.stream("POST", path, json=CHAT | {"tools": TOOLS, "stream": True}) as response:
+            has_started.set()
+            await response.aread()
+        [request] = (await call(cluster, "ListRequests", failedOnly=True))["requests"]
+        assert request["failure"]["status"] >= 500
+        assert "out of luck" in request["failure"]["message"]
+
+
+@pytest.mark.parametrize("option", ["request_timeout", "idle_timeout"])
+async def test_timeout_names_the_setting_that_ended_the_request(option):
+    async with two_models(**{option: 0.5}) as router:
+        router.decode[0].hold = asyncio.Event()
+        await router.ask(stream=True)
+        [error] = (await call(router, "GetTimeSeries"))["errors"]
+        assert error["failure"]["limit"] == f"--{option.replace('_', '-')} 0.5s"
 
 
 async def test_lasting_queue_needs_attention_before_any_request_has_finished(monkeypatch):

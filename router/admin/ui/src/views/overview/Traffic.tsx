@@ -29,7 +29,7 @@ function Pool({ numReady, pressure }: { numReady?: number; pressure?: number }) 
     <span class="gauge">
       <Meter fraction={pressure} color={pressure >= 1 ? "owned" : "cached"} />
       <span>
-        {pressure.toFixed(2)} <span class="muted">on {numReady}</span>
+        {pressure.toFixed(2)} <span class="muted">on {pluralize(numReady ?? 0, "instance")}</span>
       </span>
     </span>
   );
@@ -67,7 +67,7 @@ const ERROR_COLUMNS: Column<ErrorCount>[] = [
     ),
   },
   { title: "Model", render: ({ model }) => <Name text={model} /> },
-  { title: "Limit", isSecondary: true, render: ({ failure }) => <code>{failure?.limit || MISSING}</code> },
+  { title: "Limit", kind: "text", render: ({ failure }) => failure?.limit || MISSING },
   {
     title: "Requests",
     kind: "number",

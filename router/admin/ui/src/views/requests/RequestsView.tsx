@@ -121,11 +121,14 @@ export function RequestsView() {
           </>
         }
       >
-        <Loaded query={query}>
-          {({ requests }) => (
-            <Table columns={createColumns(requests)} rows={requests} getKey={(each) => each.id} selected={id} empty={empty} />
-          )}
-        </Loaded>
+        <div class="request-list">
+          {" "}
+          <Loaded query={query}>
+            {({ requests }) => (
+              <Table columns={createColumns(requests)} rows={requests} getKey={(each) => each.id} selected={id} empty={empty} />
+            )}
+          </Loaded>
+        </div>
         <Pager {...query.pager} />
       </Panel>
       {id && <RequestDetail id={id} />}
