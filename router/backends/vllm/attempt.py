@@ -189,7 +189,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The original request still runs there under the client's ID.
         headers = {**headers, "x-request-id": own_id}
         own_fields = {"request_id": own_id} if "request_id" in self._body else {}
-        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True, **self._get_order())
+        prompt_params = {**self._get_client_params(), **self._get_order(), "skip_peer_fetch": True}
+        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, **prompt_params)
         try:
             _, answer = await origin.client.fetch(self._call.path, headers, body)
         except KvferryError:
@@ -238,10 +239,14 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             if not self._is_resumed:
                 request.response_id = build_id(secrets.token_hex(16), call.tenant, self._monitors[self._decode].client.tag)
             body = {"request_id": request.response_id, **body}
-        params = {**(self._params or {}), **self._get_prompt_params()}
+        params = {**self._get_client_params(), **(self._params or {}), **self._get_prompt_params()}
         if self._other_samples:
             params[OTHER_SAMPLES] = self._other_samples
         return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
+
+    def _get_client_params(self) -> dict[str, Any]:
+        """Return the client's transfer parameters, of which the endpoint has kept only those that a client may set."""
+        return dict(self._call.body.get("kv_transfer_params", ()))
 
     def _get_prompt_params(self) -> dict[str, Any]:
         """Return the transfer parameters that rule out reads from other stores, retain or audit KV, or continue a chat."""
@@ -302,7 +307,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         fields = {**self._body, **self._encoded, **(self._recorder.get_fields() if self._prefills_output else {})}
-        prompt_params = self._get_prompt_params()
+        prompt_params = self._get_client_params() | self._get_prompt_params()
         if claim:  # The instance is known to have kvferry's connector.
             prompt_params[DISCARDS_OUTPUT] = True
         with await self._open(self._prefill, bodies.for_prefill(fields, claim, **prompt_params)) as response:

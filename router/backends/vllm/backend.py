@@ -50,6 +50,7 @@ class VllmBackend(ProxyBackend[Monitor]):
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
+        self.ignores_reserved_fields = config.ignore_reserved_fields
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
         # Maps the ID of each moved response to the name of its new instance.
         self._moved_responses = cluster.shared.add_topic("moved-responses", str, DAY, _MAX_MOVED_RESPONSES)

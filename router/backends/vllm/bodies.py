@@ -67,7 +67,7 @@ _NOT_FOR_ONE_TOKEN = RESPONSE_FIELDS | _LOGPROB_FIELDS | {"min_tokens", "structu
 # All that `find_aggregation_reason` looks for.
 _AGGREGATION_FIELDS = frozenset(
     {"sampling_params", "prompt", "prompt_embeds", "n", "best_of", "use_beam_search"}
-    | {"echo", "prompt_logprobs", "background", "previous_response_id"}
+    | {"echo", "prompt_logprobs", "prompt_logprob_token_ids", "background", "previous_response_id"}
 )
 # The fields of a message, a tool result or a document to score from which vLLM reads content parts.
 _PART_FIELDS = ("content", "output", "reasoning")
@@ -84,17 +84,31 @@ def is_transfer_field(name: str) -> bool:
 
 
 def drop_transfer_params(body: dict[str, Any]) -> None:
-    """Remove every connector's parameters, because a client's could name another request's KV or a host to connect to.
+    """Remove every connector's parameters, because a client's could name another request's KV or a host to connect to."""
+    for holder, name in find_transfer_fields(body):
+        del holder[name]
+
+
+def find_transfer_fields(body: dict[str, Any]) -> list[tuple[dict[str, Any], str]]:
+    """Return the object that holds each connector's parameters, and their name in it.
 
     vLLM reads them from the body and from its bags of extra arguments. Elsewhere, as in a tool's schema, they are only data.
     """
     if "params" not in (names := "".join(body).lower()) and "args" not in names:
-        return
+        return []
     holders = (body, _get_sampling(body))
     bags = [value for each in holders for name, value in each.items() if name.endswith("args") and not name.endswith("kwargs")]
+    found = []
     for fields in (*holders, *bags):
-        for name in [*filter(is_transfer_field, fields)] if isinstance(fields, dict) else ():
-            del fields[name]
+        if isinstance(fields, dict):
+            found += [(fields, name) for name in fields if is_transfer_field(name)]
+    return found
+
+
+def get_prompt_ids(body: Mapping[str, Any]) -> Any:
+    """Return the unchecked token IDs with which the client replaces its conversation, or None."""
+    params = body.get("kv_transfer_params")
+    return params.get("prompt_token_ids") if isinstance(params, dict) else None
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:
@@ -130,7 +144,7 @@ def find_aggregation_reason(body: Mapping[str, Any], *, splits_samples: bool = F
         return "several_prompts"
     # vLLM ignores cached KV when it computes prompt logprobs. echo implies them, in a chat even without logprobs.
     echoes_logprobs = is_set(body, "echo") and ("messages" in body or body.get("logprobs") is not None)
-    if echoes_logprobs or body.get("prompt_logprobs") is not None:
+    if echoes_logprobs or body.get("prompt_logprobs") is not None or body.get("prompt_logprob_token_ids") is not None:
         return "prompt_logprobs"
     return "stateful" if is_set(body, "background") or body.get("previous_response_id") else None
 
@@ -155,6 +169,8 @@ def limit_to_one_token(body: Mapping[str, Any]) -> dict[str, Any]:
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
     if "input" in body:  # The Responses API.
         limits |= {"max_output_tokens": 1, "store": False}
+    if "return_prompt_text" in body and get_prompt_ids(body) is not None:  # It decides whether vLLM uses the IDs.
+        rest["return_prompt_text"] = body["return_prompt_text"]
     choice = body.get("tool_choice")
     if isinstance(choice, dict) and choice.get("type") == "tool":
         # The Messages API fails unless a forced tool's arguments are complete JSON or empty. This changes only the text.

@@ -1,4 +1,4 @@
-"""The vLLM endpoints that the router proxies. vLLM's administrative and development routes are deliberately absent."""
+"""The vLLM endpoints that the router proxies. ``refused_routes`` has vLLM's other routes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from functools import partial
 
 from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
+from kvferry.router.api.errors import json_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES
 from kvferry.router.backends.proxy.raw import outline, release
-from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids, stored_responses
+from kvferry.router.backends.vllm import bodies, forms, invocations, realtime, reserved_fields, response_ids, stored_responses
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
@@ -33,7 +34,7 @@ _TOKENIZER_PATHS = (
         for path in ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses", "/cohere/v2/chat")
     ),
 )
-_INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate", "/inference/v1/render_fingerprint")
+_INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate", "/inference/v1/render_fingerprint", "/openapi.json", "/ping")
 _FORM_PATHS = ("/v1/audio/transcriptions", "/v1/audio/translations")
 # These use the prefix cache but have no cache_salt field, so they cannot isolate tenants.
 _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
@@ -43,10 +44,20 @@ _STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/can
 
 
 def create(backend: VllmBackend) -> list[Endpoint]:
-    methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS), "POST")
+    methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS, invocations.PATH), "POST")
     methods |= dict.fromkeys(_INFO_PATHS, "GET") | _STORED_RESPONSE_METHODS
     proxied = [Endpoint(path, partial(_proxy, backend, path), method) for path, method in methods.items()]
-    return [*proxied, Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET")]
+    return [
+        *proxied,
+        Endpoint("/ping", partial(_proxy, backend, "/ping")),
+        Endpoint("/load", partial(_get_load, backend), "GET"),
+        Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET"),
+    ]
+
+
+async def _get_load(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
+    """Report the open requests of all routers, except this one."""
+    exchange.respond(json_response({"server_load": backend.cluster.peers.count_requests() - 1}))
 
 
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
@@ -54,9 +65,12 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     if path in _STORED_RESPONSE_METHODS:
         call = _parse_stored(path, exchange)
     elif path in _INFO_PATHS:
-        call = Call(path, relay.build_headers(exchange), {}, 0, method="GET")
+        query = exchange.request.rel_url.raw_query_string
+        call = Call(f"{path}?{query}" if query else path, relay.build_headers(exchange), {}, 0, method="GET")
+    elif path in _FORM_PATHS:
+        call = await offload(len(raw), _parse_form, path, exchange, raw)
     else:
-        call = await offload(len(raw), _parse_form if path in _FORM_PATHS else _parse, path, exchange, raw)
+        call = await offload(len(raw), _parse, backend, path, exchange, raw)
     if path in _STORED_RESPONSE_METHODS:
         call.owner = await stored_responses.find_owner(backend, exchange.request.match_info["id"], call.headers)
     elif path == "/v1/responses":
@@ -68,7 +82,7 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     finally:
         if call.size > MAX_PARSED_BYTES:
             release(call.body)
-        if request.aggregation_reason and request.refusal is None and path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
+        if request.aggregation_reason and request.refusal is None and call.path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
 
@@ -82,10 +96,17 @@ def _parse_stored(path: str, exchange: Exchange) -> Call:
     return Call(target, relay.build_headers(exchange), {}, 0, method=request.method)
 
 
-def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
+def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
     """Check and edit a JSON body. Like :func:`_parse_form`, this may run in a thread."""
     body = bodies.read(raw)
+    if path == invocations.PATH:
+        path = invocations.choose_path(body, exchange.headers)
+        if adapter := exchange.headers.get(invocations.ADAPTER_HEADER):
+            body["model"] = adapter
     retention = read_retention(outline(body)) if path in _RETAINING_PATHS else None
+    if not backend.ignores_reserved_fields:
+        reserved_fields.check_transfer_params(body)
+    client_params = reserved_fields.read_client_params(body)
     bodies.drop_transfer_params(body)
     tenant = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt"))
     _check_salt(path, tenant.vllm_salt)
@@ -99,7 +120,13 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
             _check_owner(tenant.name, previous, "previous_response_id")
         # vLLM stores the response under this ID, replacing any other.
         if is_confined or not response_ids.is_owner(tenant.name, str(body.get("request_id"))):
-            body.pop("request_id", None)
+            chosen_id = body.pop("request_id", None)
+            if chosen_id is not None and not backend.ignores_reserved_fields:
+                why = "vLLM stores the response under it, which could replace another tenant's"
+                hint = "Remove it. To trace the request, send the header x-request-id."
+                raise InvalidRequestError("request_id: cannot be chosen by a tenant", why=why, hint=hint, field="request_id")
+    if client_params:
+        body["kv_transfer_params"] = client_params
     headers = relay.build_headers(exchange, body.get("request_id"))
     return Call(path, headers, body, len(raw), tenant=tenant.name, retention_seconds=retention)
 
@@ -115,7 +142,7 @@ def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
         with contextlib.suppress(ValueError, TypeError, RecursionError):  # vLLM parses the same text, and refuses the same.
             names += [*map(str, json.loads(str(field.value, "utf-8")))] if field.name.endswith("args") else ()
         if any(map(bodies.is_transfer_field, names)):
-            raise InvalidRequestError(f"{field.name[:200]}: transfer parameters are reserved for the router", field=field.name)
+            raise reserved_fields.explain_reserved(field.name)
     body = {field.name: str(field.value[:512], errors="replace") for field in fields if field.name == "model"}
     headers = relay.build_headers(exchange) | {"content-type": f"multipart/form-data; boundary={boundary}"}
     return Call(path, headers, body, len(raw), forms.write(fields, boundary))
@@ -123,7 +150,9 @@ def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
 
 def _check_salt(path: str, salt: str) -> None:
     if salt and path in _UNSALTED_PATHS:
-        raise InvalidRequestError(f"{path} does not support namespaces", why="vLLM has no cache_salt for it", field="cache_salt")
+        why = "vLLM has no cache_salt for it"
+        hint = "Send it without a namespace or salt, and with an API key that is not confined to a tenant."
+        raise InvalidRequestError(f"{path} does not support namespaces", why=why, hint=hint, field="cache_salt")
 
 
 def _check_owner(tenant: str, response_id: str, field: str) -> None:

@@ -1,4 +1,4 @@
-"""The routes of vLLM that the router does not serve."""
+"""The routes of vLLM that the router does not serve. A test checks that each of the installed vLLM's is served or is here."""
 
 from __future__ import annotations
 
@@ -6,8 +6,48 @@ from kvferry.router.backends.proxy.refused_routes import ASK_EACH_INSTANCE, Refu
 
 REFUSALS = (
     Refusal(
-        paths=("/reset_prefix_cache", "/sleep", "/collective_rpc"),
+        paths=(
+            *("/sleep", "/wake_up", "/release_kv_cache_memory", "/pause", "/resume", "/checkpoint/prepare"),
+            *("/checkpoint/restore", "/collective_rpc", "/scale_elastic_ep", "/v1/fault_tolerance/apply"),
+            *("/start_profile", "/stop_profile"),
+        ),
         why="it changes the state of one instance",
         hint=ASK_EACH_INSTANCE,
+    ),
+    Refusal(
+        paths=(
+            *("/is_sleeping", "/is_paused", "/is_scaling_elastic_ep", "/checkpoint/status", "/v1/fault_tolerance/status"),
+            *("/server_info", "/kv_event_sources", "/get_world_size", "/weight_info", "/weight_checker"),
+        ),
+        why="it describes one instance",
+        hint=ASK_EACH_INSTANCE,
+    ),
+    Refusal(
+        paths=(
+            *("/init_weight_transfer_engine", "/shutdown_weight_transfer_engine", "/start_weight_update"),
+            *("/start_draft_weight_update", "/update_weights", "/finish_weight_update", "/update_weight_version"),
+        ),
+        why="a trainer sends weights to each instance's own ranks",
+        hint=f"{ASK_EACH_INSTANCE} The router follows the update.",
+    ),
+    Refusal(
+        paths=("/reset_prefix_cache", "/reset_mm_cache", "/reset_encoder_cache"),
+        why="it empties a cache of one instance for all tenants",
+        hint=f"{ASK_EACH_INSTANCE} To start from a cold cache in the whole fleet, use a new cache_salt.",
+    ),
+    Refusal(
+        paths=("/abort_requests", "/inference/v1/abort_requests"),
+        why="vLLM does not check whose request an ID names, and does not know the requests that wait in a router",
+        hint="Close the request's connection, which aborts it wherever it is.",
+    ),
+    Refusal(
+        paths=("/adapters", "/adapters/{adapter_name}"),
+        why="it is SageMaker's way to manage the adapters of one instance",
+        hint="Use /v1/load_lora_adapter and /v1/unload_lora_adapter with an admin key.",
+    ),
+    Refusal(
+        paths=("/docs", "/docs/oauth2-redirect", "/redoc"),
+        why="the page would run third-party scripts on the dashboard's origin",
+        hint="Read /openapi.json, or open the page on an instance.",
     ),
 )

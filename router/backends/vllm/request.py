@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from kvferry.router.backends.proxy.bodies import is_batch, measure_prompt
 from kvferry.router.backends.proxy.prefixes.finder import StoredPrefix
@@ -20,6 +22,7 @@ __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v1/generate")
 
+_CONVERSATION_PATHS = ("/v1/chat/completions", "/v1/responses", "/v1/messages")
 # Moving a sample sends one request with the whole prompt to the old instance, so their number is limited.
 _MAX_MOVING_SAMPLES = 128
 
@@ -45,10 +48,11 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         return get_origin_headers(self.run.current_move)
 
     async def prepare(self) -> Demand:
+        path, body = self._describe_prompt()
         if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
-            text = bodies.serialize_prompt({**self.call.body, **self.encoded})
+            text = bodies.serialize_prompt({**body, **self.encoded} if body is self.call.body else body)
             self._hash_prompt(drop_billing_header(text))
-            self._prompt_size = measure_prompt(self.call.body, text)
+            self._prompt_size = measure_prompt(body, text)
         if self._has_samples:  # Once they have different output, they need different KV.
             splits = self._backend.splits_samples(self.model)
             self._unsplittable = None if splits and not self.is_resumed else "several_prompts"
@@ -56,7 +60,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         demand = self._build_demand(await self._estimate_hits(), aggregated=self._unsplittable is not None)
         if self._unsplittable is not None or self._backend.history is None:
             return demand
-        search = partial(self._backend.prefixes.search, demand, self.call.body, self.call.headers, path=self.call.path)
+        search = partial(self._backend.prefixes.search, demand, body, self.call.headers, path=path)
         found = await search()
 
         async def look_up() -> tuple[Demand, StoredPrefix | None]:
@@ -65,6 +69,14 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         if self._backend.prefixes.has_stores:
             self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
         return found[0] if found else self._add_homes(demand)
+
+    def _describe_prompt(self) -> tuple[str, Mapping[str, Any]]:
+        """Return the API and the body by which to place the request. Token IDs that replace a conversation are its prompt."""
+        call = self.call
+        token_ids = bodies.get_prompt_ids(call.body)
+        if token_ids is None or call.path not in _CONVERSATION_PATHS:
+            return call.path, call.body
+        return "/inference/v1/generate", {"token_ids": token_ids, "cache_salt": call.body.get("cache_salt")}
 
     def _create_attempt(self, pair: Pair) -> VllmAttempt:
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills

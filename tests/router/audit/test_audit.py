@@ -98,8 +98,8 @@ async def test_only_admins_can_request_an_audit(start):
         assert (await fleet.http.post("/admin/api/AuditPrompt", json={"token_ids": [1]})).status_code == 401
         order = {PARAM: {"action": "collect", "id": "x"}}
         response = await fleet.http.post("/v1/completions", json=REQUEST | {"kv_transfer_params": order})
-        assert response.status_code == 200
-        assert PARAM not in response.text + str(fleet.prefill.asked + fleet.decode.asked)
+        assert response.status_code == 400
+        assert PARAM not in str(fleet.prefill.asked + fleet.decode.asked)
         assert await run_verify(fleet, "--admin-key=not-the-admin-key-at-all") == 2
 
 

@@ -122,7 +122,7 @@ async def test_request_with_several_sequences_runs_entirely_on_a_decode_instance
 
 
 async def test_client_transfer_params_are_dropped() -> None:
-    async with vllm_cluster() as router:
+    async with vllm_cluster(ignore_reserved_fields=True) as router:
         router.decode[0].kept["other"] = "theirs"
         stolen = {"do_remote_prefill": True, "remote_request_id": "other"}
         assert (await router.ask(kv_transfer_params=stolen)).json()["text"] == ANSWER
@@ -567,7 +567,7 @@ async def test_inference_endpoints_are_proxied_and_admin_routes_are_not():
         assert [asked.path for asked in prefill.asked] == ["/v1/responses", "/v1/messages"]
         assert (prefill.asked[0].body["max_output_tokens"], decode.fetched) == (1, 2)
         error_of(await router.http.post("/cohere/v2/chat", json=REQUEST, headers=tenant), 400, "invalid_request")
-        for path in ("/reset_prefix_cache", "/sleep", "/collective_rpc", "/v1/load_lora_adapter", "/invocations"):
+        for path in ("/reset_prefix_cache", "/sleep", "/collective_rpc"):
             error_of(await router.http.post(path, json={}), 404, "not_found")
 
 

@@ -10,7 +10,7 @@ from tests.fakes.vllm import vllm_cluster
 @pytest.mark.parametrize("n", [1, 2])
 async def test_router_drops_kv_transfer_params_that_a_client_nests_in_vllm_xargs_or_extra_args(n):
     extra = {"kv_transfer_params": "x", "a": 1}
-    async with vllm_cluster([{}], [{}]) as router:
+    async with vllm_cluster([{}], [{}], ignore_reserved_fields=True) as router:
         await router.ask(vllm_xargs=extra, n=n)
         await router.http.post("/inference/v1/generate", json={"sampling_params": {"extra_args": extra, "n": n}})
         form = {"model": (None, "m"), "vllm_xargs": (None, '{"kv_transfer_params": "x"}')}

@@ -48,7 +48,7 @@ async def test_client_supplied_transfer_params_of_any_connector_never_reach_the_
     params = {"ec_transfer_params": PEER, "kv_transfer_params": PEER, "future_transfer_params": PEER}
     body = REQUEST | params | {"vllm_xargs": params, "sampling_params": params | {"extra_args": params}}
     kept = {"tools": [{"properties": {"kv_transfer_params": {}}}]}
-    async with vllm_cluster([{}], [{}]) as router:
+    async with vllm_cluster([{}], [{}], ignore_reserved_fields=True) as router:
         for path in ("/v1/completions", "/v1/messages", "/v1/embeddings", "/v1/decisions", "/v1/completions/render"):
             escaped = json.dumps(body | kept).replace("ec_", r"\u0065c_")
             assert (await router.http.post(path, content=escaped)).status_code == 200
@@ -106,7 +106,7 @@ async def test_stored_response_is_visible_only_to_its_tenant(tmp_path):
             id_ = (await call(owner, "POST", input="secret")).json()["id"]
             assert {key: await access(key, id_) for key in tenants} == {key: {200 if key in readers else 404} for key in tenants}
             for key in tenants.keys() - readers:
-                assert (await call(key, "POST", input="overwritten", request_id=id_)).json()["id"] != id_
+                assert (await call(key, "POST", input="overwritten", request_id=id_)).status_code == 400
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ HOUR = {"type": "ephemeral", "ttl": "1h"}
 
 
 async def test_hints_reach_the_prefill_and_the_decode_instance():
-    async with vllm_cluster([{}], [{}]) as router:
+    async with vllm_cluster([{}], [{}], ignore_reserved_fields=True) as router:
         servers = *router.prefill, *router.decode
 
         async def send(path, **fields):
