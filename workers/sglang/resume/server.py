@@ -15,6 +15,7 @@ import msgspec
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
+from kvferry.workers.adapter_receipts import ReceiptMiddleware
 from kvferry.workers.engine_check import find_missing, intercept
 from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.liveness import LivenessMiddleware
@@ -50,6 +51,7 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
         adapter.has_feed = _add_feed(server.app, manager)
         app = extend_aborts(server.app.router.middleware_stack, manager)
         app = TokenizeTimer(app, manager, "_send_one_request")
+        app = ReceiptMiddleware(app)
         servers = connect_servers(manager.config_value("tokenizer_worker_num"))
         if check_needs(OptionalFeature.LIVENESS, needs.LIVENESS):
             # SGLang's watchdog detects a hung scheduler only during a batch, so kvferry adds its own check. That waits twice as
