@@ -14,6 +14,7 @@ from aiohttp import web
 
 from kvferry.errors import InvalidRequestError, ProtocolError
 from kvferry.router.api.exchange import Exchange
+from kvferry.router.api.failures import find_error_event
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
@@ -124,6 +125,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
             if request.recording.defers_folding:
                 output = await exchange.folds.fold_events(output)  # noqa: PLW2901
             note_sent(output)
+            exchange.failure = exchange.failure or find_error_event(output)
             if has_last_event(request.call.path, output):
                 exchange.outcome = "ok"  # Set it now, because clients may disconnect as soon as they read the last event.
             await exchange.send(_annotate_events(output, request))
