@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator
 from typing import Any
 
@@ -16,7 +17,6 @@ __all__ = ["Gate"]
 _MIN_POLL_SECONDS = 0.02
 _MAX_POLL_SECONDS = 0.25
 _POLL_FRACTION = 0.02
-_MAX_WAIT_SECONDS = 120.0  # The router's default --idle-timeout.
 
 
 class Gate:
@@ -34,7 +34,8 @@ class Gate:
         if entry in self._controller.waiting:
             decided = self._waiters[entry] = self._env.event()
             self._alarm.set(0)
-            yield decided | self._env.timeout(max(0.0, min(entry.deadline - self._env.now, _MAX_WAIT_SECONDS)))
+            seconds_left = max(0.0, entry.deadline - self._env.now)
+            yield decided if seconds_left == math.inf else decided | self._env.timeout(seconds_left)
             self._alarm.set(0)
         return entry in self._controller.running
 

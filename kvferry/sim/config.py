@@ -44,6 +44,7 @@ class Scenario(Enum):
     SPLIT_RACKS = "split-racks"
     SLOW_NIC = "slow-nic"
     OVERLOAD = "overload"
+    GROWTH = "growth"
 
 
 def _parse_fraction(text: str) -> float:

@@ -119,11 +119,15 @@ class _Router:
         self._history = None if routing.policy == "load" else RoutingHistory()
         self._overlap = Overlap()
         self._rng = Random(routing.seed + (number << 32))
-        self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._create_controller())
+        self._controller = self._create_controller()
+        self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._controller)
         self._usage: dict[str, float] = {}  # Of each KV cache, at the last scrape.
         self._peers: Sequence[_Router] = ()
         self._outbox = Outbox(str(number), lambda: self._env.process(self._send()))
         self._mirror = Mirror(self.scheduler)
+        self._count_decodes()
+        if self._spec.late_instances:
+            self._env.timeout(self._spec.grows_at).callbacks.append(lambda _: self._grow())
 
     def connect(self, peers: Sequence[_Router]) -> None:
         self._peers = peers
@@ -147,9 +151,15 @@ class _Router:
         goals = self._routing.objectives
         ttft = goals.ttft if self._routing.admission is Admission.REJECT else 0.0
         limits = Limits(ttft_objective=ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=goals.tpot)
-        controller = Controller(self.scheduler, limits)
-        controller.num_decode_instances = self._spec.num_decodes
-        return controller
+        return Controller(self.scheduler, limits)
+
+    def _grow(self) -> None:
+        _set_ready(self.scheduler.registry, _describe_instances(self._spec), self._env.now)
+        self._count_decodes()
+
+    def _count_decodes(self) -> None:
+        records = self.scheduler.registry.records.values()
+        self._controller.num_decode_instances = sum(each.instance.role.decodes for each in records)
 
     def scrape(self) -> None:
         for name, engine in self.cluster.engines.items():
@@ -198,6 +208,7 @@ class _Router:
     def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
         """Estimate hits from the routing history. KV events and stores make them exact."""
         length = request.num_prompt_tokens
+        block_tokens = self._spec.engine.block_tokens
         stores = self.cluster.stores
         has_events = self._routing.has_kv_events
         hits = self._history.match(prefixes) if self._history else {}
@@ -220,6 +231,7 @@ class _Router:
             prompt_bytes=length * TOKEN_CHARS,
             stored_ratios=stored,
             fetchers=stores.keys(),
+            prefixes=prefixes or [(key, count * block_tokens / length) for count, key in enumerate(request.keys, 1)],
         )
 
     def _await_prefill(self, flight: Flight, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
@@ -244,17 +256,23 @@ class _Router:
 
 
 def _register(spec: ClusterSpec) -> Registry:
-    """Return a registry in which every instance has passed its health check."""
+    """Return a registry with the instances that are there from the start."""
     registry = Registry()
+    _set_ready(registry, [each for each in _describe_instances(spec) if each.name not in spec.late_instances], 0)
+    return registry
+
+
+def _set_ready(registry: Registry, instances: Sequence[Instance], now: float) -> None:
+    registry.set_instances(instances, now)
+    for status in registry.statuses():
+        registry.record_probe(status.pair, None, now)
+
+
+def _describe_instances(spec: ClusterSpec) -> list[Instance]:
     racks = spec.assign_racks()
     roles = dict.fromkeys(spec.prefills, Role.PREFILL) | dict.fromkeys(spec.decodes, Role.DECODE)
     kv_format = KvFormat(engine=VLLM)
-    registry.set_instances(
-        [Instance(name, roles[name], (_MODEL,), kv_format, standalone=True, rack=racks[name]) for name in roles], 0
-    )
-    for status in registry.statuses():
-        registry.record_probe(status.pair, None, 0)
-    return registry
+    return [Instance(name, roles[name], (_MODEL,), kv_format, standalone=True, rack=racks[name]) for name in roles]
 
 
 @lru_cache(maxsize=4096)  # Consecutive runs serve the same requests.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -21,6 +22,7 @@ DESCRIPTIONS = {
     Scenario.SPLIT_RACKS: "3:1 uplinks, each pool in its own racks",
     Scenario.SLOW_NIC: "one prefill NIC at a quarter of its speed",
     Scenario.OVERLOAD: f"{_OVERLOAD:.0%} of the prefill pool's capacity",
+    Scenario.GROWTH: "both pools and the load double after a third of the requests",
 }
 
 
@@ -32,4 +34,15 @@ def apply_scenario(scenario: Scenario, spec: ClusterSpec, requests: Sequence[Req
         Scenario.SLOW_NIC: replace(spec, slow_nics=((spec.prefills[0], 0.25),)),
     }
     load = _OVERLOAD if scenario is Scenario.OVERLOAD else _LOAD
-    return fabrics.get(scenario, spec), set_rate(requests, load * find_prefill_capacity(requests, spec))
+    paced = set_rate(requests, load * find_prefill_capacity(requests, spec))
+    if scenario is Scenario.GROWTH:
+        return _start_with_half(spec, paced)
+    return fabrics.get(scenario, spec), paced
+
+
+def _start_with_half(spec: ClusterSpec, requests: Sequence[Request]) -> tuple[ClusterSpec, list[Request]]:
+    """Serve the first third of the requests at half the rate, with half of each pool rounded up."""
+    late = spec.prefills[math.ceil(spec.num_prefills / 2) :] + spec.decodes[math.ceil(spec.num_decodes / 2) :]
+    delay = requests[len(requests) // 3].seconds
+    slowed = [replace(each, seconds=each.seconds + min(each.seconds, delay)) for each in requests]
+    return replace(spec, late_instances=tuple(late), grows_at=2 * delay), slowed

@@ -31,6 +31,7 @@ class Demand:
         block_hashes: The prompt's hashes in the mirrors of KV events, by block size, for choosing a data-parallel rank.
         sibling_prefill: The instance that has just prefilled another sample of the same request. It is used if it is available.
         is_prefill_only: The request generates nothing, and a prefill instance must serve it alone.
+        prefixes: (hash, fraction of the prompt) for prefixes of increasing length, as in the routing history.
     """
 
     model: str
@@ -50,6 +51,7 @@ class Demand:
     block_hashes: Mapping[int, Sequence[int]] = field(default_factory=dict)
     sibling_prefill: str = ""
     is_prefill_only: bool = False
+    prefixes: Sequence[tuple[int, float]] = ()
 
     def release_hashes(self) -> None:
         """Free the hashes of a request that is streaming, and keep their block sizes.

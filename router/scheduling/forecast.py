@@ -147,6 +147,11 @@ class Forecast:
         """Return the time of a decode step on an instance once this request has joined its batch."""
         return self._assess_batch(record.backlog)[0]
 
+    def has_room(self, decode: Record) -> bool:
+        """Return whether the prompt fits into an instance's KV cache beside those of its batch."""
+        _, held = self._assess_batch(decode.backlog)
+        return held + self.num_tokens <= min(decode.backlog.capacity_tokens, decode.instance.max_tokens)
+
     def predict_misses(self, plan: PrefillPlan, objective: float, limit: float) -> float:
         """Return how many responses on its instance a prefill would push beyond a TPOT bound, or any number above ``limit``."""
         backlog = plan.record.backlog

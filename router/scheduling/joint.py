@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from operator import itemgetter
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
+from kvferry.router.scheduling.spreading import find_spare_decodes, find_spare_prefills
 
 __all__ = ["Joint"]
 
@@ -36,6 +38,7 @@ _MAX_MISS_SHARE = 0.006
 _BOUNDED_STALL = 1 / 3
 
 _Option = tuple[float, Prediction]
+_Shortlists = tuple[list[Record], list[Record]]  # Prefill instances and decode instances.
 _FIRST = itemgetter(0)
 _SECOND = itemgetter(1)
 _LAST = itemgetter(-1)
@@ -81,7 +84,8 @@ class Joint(PlacementPolicy):
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.is_warm(forecast):
             return None
-        options = self.search(candidates, forecast, now, rng.random())
+        shortlists = _list_promising(candidates, forecast, now, rng.random())
+        options = self._search_among(shortlists, candidates, forecast, now)
         if not options:
             return None
         ranked = []
@@ -91,9 +95,13 @@ class Joint(PlacementPolicy):
         ranked.sort(key=_FIRST)
         (_, ttft, cost, best) = ranked[0]
         (_, min_ttft, _, fastest) = min(ranked, key=_SECOND)
+        spread = self._spread(best, shortlists, candidates, forecast, now)
+        best = spread or best
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or not demand.stored_ratios or forecast.plan_fetch(best.plan) is None
-        if len(options) == 1:
+        if spread:
+            reason = "The best option for this request alone would have left an instance underused."
+        elif len(options) == 1:
             reason = "This was the only option."
         elif ttft <= (1 + self.jitter) * min_ttft:
             reason = f"Of {len(options)} options, this one had the lowest predicted TTFT, or tied for it."
@@ -103,7 +111,7 @@ class Joint(PlacementPolicy):
             reason = (
                 "Options with a lower predicted TTFT would have slowed other requests, copied a prefix or used a degraded link."
             )
-        others = list(map(_LAST, ranked[1 : 1 + _NUM_RUNNERS_UP]))
+        others = [each for each in map(_LAST, ranked) if each != best][:_NUM_RUNNERS_UP]
         return Choice(best.plan.record, best.decode, fetch, cost, others, reason, best)
 
     def is_warm(self, forecast: Forecast) -> bool:
@@ -113,18 +121,29 @@ class Joint(PlacementPolicy):
 
     def search(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> list[_Option]:
         """Return the promising options with their costs. ``offset``, in [0, 1), selects among equally loaded instances."""
-        mean_tokens = forecast.profile.prompt_tokens.value
-        health = forecast.network.health
+        return self._search_among(_list_promising(candidates, forecast, now, offset), candidates, forecast, now)
 
-        def get_queue(record: Record) -> float:
-            until = record.backlog.busy_until
-            return until - now if until > now else 1e-3 * record.load
+    def _spread(
+        self, best: Prediction, shortlists: _Shortlists, candidates: Candidates, forecast: Forecast, now: float
+    ) -> Prediction | None:
+        """Return the best option on underused instances, if the request should go there instead of to ``best``."""
+        senders, receivers = shortlists
+        prefills = find_spare_prefills(best.plan, senders or receivers, forecast, now)
+        decodes = find_spare_decodes(best, receivers, forecast)
+        if not (prefills or decodes):
+            return None
+        if not senders:
+            spare = replace(candidates, decodes=prefills or decodes)
+        elif prefills:
+            spare = replace(candidates, prefills=prefills, decodes=decodes or receivers, allows_local=False)
+        else:
+            spare = replace(candidates, prefills=senders, decodes=decodes)
+        cost, option = min(self.search(spare, forecast, now), key=_FIRST, default=(math.inf, None))
+        return option if cost < _BOUND_SECONDS else None
 
-        def get_batch(record: Record) -> float:
-            return record.backlog.decode_tokens + mean_tokens * (record.load + 2 * record.backlog.num_foreign)
-
-        senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
-        receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
+    def _search_among(self, shortlists: _Shortlists, candidates: Candidates, forecast: Forecast, now: float) -> list[_Option]:
+        senders, receivers = shortlists
+        get_batch = partial(_weigh_batch, forecast.profile.prompt_tokens.value)
         hosts: list[Record] = []  # The decode instances that may run a local prefill.
         if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
             takes_any = self.prefills_on_decodes or not senders
@@ -247,6 +266,23 @@ class Joint(PlacementPolicy):
             if (other := queue + fetch + compute + self.compute_weight * compute + self.wire_weight * fetch) < rank:
                 return other + price, fetching
         return rank + price, plan
+
+
+def _list_promising(candidates: Candidates, forecast: Forecast, now: float, offset: float) -> _Shortlists:
+    def get_queue(record: Record) -> float:
+        until = record.backlog.busy_until
+        return until - now if until > now else 1e-3 * record.load
+
+    get_batch = partial(_weigh_batch, forecast.profile.prompt_tokens.value)
+    health = forecast.network.health
+    senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
+    receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
+    return senders, receivers
+
+
+def _weigh_batch(mean_tokens: float, record: Record) -> float:
+    num_tokens = record.backlog.decode_tokens + mean_tokens * (record.load + 2 * record.backlog.num_foreign)
+    return num_tokens / record.num_ranks
 
 
 def _shortlist(

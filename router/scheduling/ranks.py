@@ -13,6 +13,9 @@ from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["RankHistory", "RankLoads"]
 
+# A rank is unused once it has missed this many of its turns, which is rare while it has any conversations of its own.
+_MAX_MISSED_TURNS = 8
+
 
 class RankLoads:
     """The requests on each rank: the router's own, which it counts, and those from elsewhere, which the engine reports."""
@@ -31,13 +34,21 @@ class RankLoads:
         self._foreign = [max(0, count - self._own.get(rank, 0)) for rank, count in enumerate(num_requests)] or [0]
 
     def choose(self, hits: Sequence[float], hit_weight: float) -> int:
-        """Return the rank with the least load minus weighted hit ratio. Ties go to the larger hit, then take turns."""
+        """Return the rank with the least load minus weighted hit ratio. Ties go to the larger hit, then take turns.
+
+        If that rank is busy and another is unused, the request goes there instead, so that a shared prefix reaches all ranks.
+        """
         own = self._own.get
         last_chosen = self._last_chosen.get
-        return min(
+        best = min(
             (own(rank, 0) + foreign - hit_weight * hit, -hit, last_chosen(rank, 0), rank)
             for rank, (foreign, hit) in enumerate(zip(self._foreign, hits, strict=True))
         )[-1]
+        if not own(best):
+            return best
+        oldest = min(range(len(self)), key=self._last_chosen.__getitem__)
+        is_unused = self._num_chosen - self._last_chosen[oldest] >= _MAX_MISSED_TURNS * len(self)
+        return oldest if is_unused and not self.count_requests(oldest) else best
 
     def count_requests(self, rank: int) -> int:
         num_foreign = self._foreign[rank] if rank < len(self._foreign) else 0

@@ -8,6 +8,7 @@ from operator import itemgetter
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.candidates import find_candidates
+from kvferry.router.scheduling.copies import RecentCopies
 from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.estimates.network import Network
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
@@ -40,6 +41,7 @@ class Scheduler:
         self.network = Network()
         self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
+        self._copies = RecentCopies()
         self._num_chosen = 0
 
     def place(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> Flight | None:
@@ -48,6 +50,8 @@ class Scheduler:
             return None
         choice, forecast, had_prefills = chosen
         flight = self._dispatch(choice, forecast, now, had_prefills=had_prefills)
+        if isinstance(self.policy, Joint):
+            self._copies.record(demand, flight.prediction.plan, now)
         if self.outbox is not None:
             self.outbox.follow(flight, now)
         return flight
@@ -79,6 +83,7 @@ class Scheduler:
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
         """Predict the best option for a request without placing it. Optional local prefills count if the policy uses them."""
         joint = self.policy if isinstance(self.policy, Joint) else Joint()
+        demand = self._copies.apply(demand, now)
         for classes in find_candidates(self.registry, demand, Failures(), now):
             options: list[tuple[float, Prediction]] = []
             for candidates in classes:
@@ -119,6 +124,7 @@ class Scheduler:
 
     def _choose(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> tuple[Choice, Forecast, bool] | None:
         """Return the policy's best choice, its forecast, and whether there were prefill instances to choose from."""
+        demand = self._copies.apply(demand, now)
         for classes in find_candidates(self.registry, demand, failures, now):
             choices = []
             for candidates in classes:

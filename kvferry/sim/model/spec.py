@@ -72,6 +72,7 @@ class ClusterSpec:
         has_decode_cache: Decode instances cache prefixes, so that a hand-off transfers only the rest.
         oversubscription: The bandwidth of a full rack's NICs, divided by that of its uplink.
         slow_nics: Names of instances, each with the fraction of ``nic_bandwidth`` that its NIC achieves.
+        late_instances: Names of the instances that routers can use only from the time ``grows_at``.
     """
 
     engine: EngineSpec
@@ -84,6 +85,8 @@ class ClusterSpec:
     rack_layout: RackLayout = RackLayout.MIXED
     oversubscription: float = 1.0
     slow_nics: tuple[tuple[str, float], ...] = ()
+    late_instances: tuple[str, ...] = ()
+    grows_at: float = 0.0
 
     @property
     def prefills(self) -> list[str]:

@@ -261,5 +261,6 @@ class ProxyRequest(ABC, Generic[B]):
             only=owner,
             prompt_tokens=num_tokens,
             prompt_bytes=num_bytes,
+            prefixes=self._prefixes,
             streams=is_set(self.call.body, "stream"),
         )

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 # Both sums fade with this time constant, which is longer than one long prefill and shorter than an autoscaler's period.
 _FADE_SECONDS = 30.0
+# A wait counts up to this multiple of the request's own prefill. Short turns behind one long prompt do not show an overload.
+_MAX_WAIT_RATIO = 10.0
 
 
 @dataclass(slots=True)
@@ -27,10 +29,15 @@ class Activity:
     def get_waited_seconds(self, now: float) -> float:
         return self._waited_seconds * _fade(self._updated_at, now)
 
-    def update(self, busy_until: float, now: float, *, waited_seconds: float = 0.0) -> None:
-        """Record that the queue has work until ``busy_until`` or the next update, and add to the time waited."""
+    def add_prefill(self, seconds: float, queue_seconds: float, now: float) -> None:
+        """Record a prefill that is predicted to take ``seconds``, after waiting for ``queue_seconds``."""
+        self.update(math.inf, now)
+        self._waited_seconds += min(queue_seconds, _MAX_WAIT_RATIO * seconds)
+
+    def update(self, busy_until: float, now: float) -> None:
+        """Record that the queue has work until ``busy_until`` or the next update."""
         self._busy_seconds = self.get_busy_seconds(now)
-        self._waited_seconds = self.get_waited_seconds(now) + waited_seconds
+        self._waited_seconds = self.get_waited_seconds(now)
         self._updated_at = now
         self._busy_until = busy_until
 

@@ -119,7 +119,7 @@ class Backlog:
         self.num_prefills += 1
         self._queued_seconds += seconds
         self.total_prefill_seconds += seconds
-        self.activity.update(math.inf, now, waited_seconds=max(0.0, self.busy_until - now))
+        self.activity.add_prefill(seconds, max(0.0, self.busy_until - now), now)
         self.busy_until = max(self.busy_until, now) + seconds
         self._recent_seconds = self.get_recent_prefill_seconds(window, now) + seconds
         self._recent_at = now

@@ -1,0 +1,90 @@
+"""Remembers which instances were just sent a prefix that another one caches. Pure.
+
+A request's hits are looked up when it arrives, and an engine reports a prefix only after computing it. So without this, every
+request of a burst or a queue would be charged for a copy that the first one has already made.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from dataclasses import dataclass, field, replace
+
+from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.forecast import PrefillPlan
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO
+
+_MAX_PREFIXES = 1024
+# A copy counts for this long after the last prefill that relied on it. Later, it may have been evicted.
+_KEPT_SECONDS = 10.0
+# Hits count tokens while hashes cover bytes, so a prefix is identified by a hash of most of it, and by its length.
+_HASHED_SHARE = 0.8
+_LENGTH_TOLERANCE = 0.02
+
+
+@dataclass(slots=True)
+class _Prefix:
+    length: float
+    periods: dict[str, tuple[float, float]] = field(default_factory=dict)  # When it counts as cached, by instance name.
+
+
+class RecentCopies:
+    """The copies that one router has caused."""
+
+    def __init__(self) -> None:
+        self._prefixes: OrderedDict[int, _Prefix] = OrderedDict()
+
+    def record(self, demand: Demand, plan: PrefillPlan, now: float) -> None:
+        """Note a prefill that has been placed. ``demand`` has the hits that were looked up."""
+        name = plan.record.instance.name
+        best = max(demand.hit_ratios.values(), default=0.0)
+        if best - demand.hit_ratios.get(name, 0.0) < MIN_HIT_RATIO:
+            return
+        keys = _list_keys(demand, best)
+        if not keys:
+            return
+        prefix = self._find(demand, best) or _Prefix(_measure(demand, best))
+        ready_at = now + plan.seconds
+        # Requests that queue behind a computation reuse it, but those that arrive during a fetch would each load the prefix.
+        start = ready_at if plan.source else now
+        prefix.periods = {each: period for each, period in prefix.periods.items() if period[1] > now}
+        earlier_start, _ = prefix.periods.get(name, (start, start))
+        prefix.periods[name] = min(start, earlier_start), ready_at + _KEPT_SECONDS
+        self._prefixes[keys[-1]] = prefix
+        self._prefixes.move_to_end(keys[-1])
+        if len(self._prefixes) > _MAX_PREFIXES:
+            self._prefixes.popitem(last=False)
+
+    def apply(self, demand: Demand, now: float) -> Demand:
+        """Return the demand with its longest hit on each instance that has recently been sent that prefix."""
+        self._expire(now)
+        if not (self._prefixes and demand.hit_ratios):
+            return demand
+        best = max(demand.hit_ratios.values())
+        prefix = self._find(demand, best)
+        if prefix is None:
+            return demand
+        copied = {name: best for name, (start, end) in prefix.periods.items() if start <= now < end}
+        return replace(demand, hit_ratios={**demand.hit_ratios, **copied})
+
+    def _find(self, demand: Demand, ratio: float) -> _Prefix | None:
+        for key, _ in demand.prefixes:
+            prefix = self._prefixes.get(key)
+            if prefix and math.isclose(prefix.length, _measure(demand, ratio), rel_tol=_LENGTH_TOLERANCE):
+                return prefix
+        return None
+
+    def _expire(self, now: float) -> None:
+        while self._prefixes:
+            oldest = next(iter(self._prefixes.values()))
+            if any(end > now for _, end in oldest.periods.values()):
+                return
+            self._prefixes.popitem(last=False)
+
+
+def _list_keys(demand: Demand, ratio: float) -> list[int]:
+    return [key for key, fraction in demand.prefixes if fraction <= _HASHED_SHARE * ratio]
+
+
+def _measure(demand: Demand, ratio: float) -> float:
+    return ratio * (demand.prompt_tokens or demand.prompt_bytes)
