@@ -182,6 +182,25 @@ def describe_engine_protocol():
     }
 
 
+def describe_engine_messages():
+    """Describe the routes, headers and message fields of the cache feed, the feature report, audits and trails."""
+    import msgspec
+
+    found = {}
+    for name in ("audits", "cache_runs", "copies", "features", "trails", "weight_status"):
+        module = importlib.import_module(f"kvferry.common.protocol.{name}")
+        for key, value in vars(module).items():
+            if key.startswith("_"):
+                continue
+            if isinstance(value, str):
+                found[f"{name}.{key}"] = value
+            elif isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.__name__:
+                is_array = value.__struct_config__.array_like
+                fields = enumerate(value.__struct_encode_fields__)
+                found[f"{name}.{key}"] = {field: index if is_array else True for index, field in fields}
+    return found
+
+
 def describe_deployment():
     """Describe the entry points, the pip extras, the variables that have no flag, and the Helm chart's values."""
     import kvferry
@@ -219,6 +238,7 @@ SECTIONS = {
     "metrics": describe_metrics,
     "connector": describe_connector,
     "engine_protocol": describe_engine_protocol,
+    "engine_messages": describe_engine_messages,
     "deployment": describe_deployment,
     "stored_keys": describe_stored_keys,
 }

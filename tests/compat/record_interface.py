@@ -9,6 +9,9 @@ SAMPLES = {
     "active_parameters": ["3B"],
     "against": ["embedded", "redis", "mooncake", "mooncake_tcp", "kvferry"],
     "allowed_origins": ["https://app.example"],
+    "apis": ["messages,responses"],
+    "decode_cache": ["warm", "cold"],
+    "eviction": ["s3fifo", "lru", "ttl", "gdsf", "adaptive"],
     "path_timeout": ["3m"],
     "ready_fd": ["7"],
     "bandwidth": ["acme=3,batch=0.5"],
@@ -65,7 +68,7 @@ def list_exports():
 
 
 def choose_samples(option):
-    if option.name in SAMPLES:
+    if option.name in SAMPLES and not option.is_switch:
         return SAMPLES[option.name]
     if option.metavar.startswith("{"):
         return option.metavar.strip("{}").split(",")

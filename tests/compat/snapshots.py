@@ -7,14 +7,15 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
 ``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
 
     checkout=$PWD
-    mkdir ../release && git archive 4d4d3033 | tar -x -C ../release && cd ../release
+    mkdir ../release && git archive 944557f7 | tar -x -C ../release && cd ../release
     rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
     export PYTHONPATH=$PWD
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
     "$checkout/.venv/bin/python" -m tests.compat.record_data
     "$checkout/.venv/bin/python" -m tests.compat.record_stores
+    "$checkout/.venv/bin/python" -m tests.compat.erased
     "$checkout/.venv/bin/python" -m tests.compat.trails record
-    "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.35.0/bin/python"
+    "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.36.0/bin/python"
 
 Also copy each ``unreleased.json`` under ``tests/compat/wire`` to the release's name. Only the first two releases stored each
 rank's heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.
@@ -25,7 +26,7 @@ import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033")
+RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033", "944557f7")
 FIRST = RELEASES[0]
 LATEST = RELEASES[-1]
 

@@ -32,10 +32,10 @@ TOKENS = [7919 * index for index in range(4 * (SLOTS_PER_DRIVE + 3))]
 
 
 @contextlib.contextmanager
-def run_sidecar(folder):
+def run_sidecar(folder, num_slots=SLOTS_PER_DRIVE):
     """Run a sidecar with a drive for each rank in ``folder``/disk, and its objects in ``folder``/objects."""
     (folder / "objects").mkdir(parents=True, exist_ok=True)
-    flags = {"disk_dir": folder / "disk/drive{rank}", "disk_bytes": SLOTS_PER_DRIVE * 4160, "store_bytes": "256KiB"}
+    flags = {"disk_dir": folder / "disk/drive{rank}", "disk_bytes": num_slots * 4160, "store_bytes": "256KiB"}
     sidecar = Sidecar(folder / "s", flags | {"object_url": f"file://{folder}/objects"})
     try:
         yield sidecar

@@ -70,7 +70,9 @@ def test_disk_records_of_earlier_releases_are_readable(release, engine):
     records = list(read_records(data))
     keys = golden.compute_keys(engine)
     assert [(record.parent, record.key) for record in records] == list(zip((None, *keys), keys, strict=False))
-    assert [record.turn - records[0].turn for record in records] == list(range(len(keys)))
+    turns = [record.turn - records[0].turn for record in records]
+    has_counters = release in snapshots.RELEASES[:4]  # Later releases write timestamps, whose values disk_indexes.json has.
+    assert turns == (list(range(len(keys))) if has_counters else sorted(set(turns)))
     assert {record.tenant for record in records} == {tenant_of(golden.NAMESPACE)}
     assert b"".join(record.packed() for record in records) == data
 

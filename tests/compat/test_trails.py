@@ -6,13 +6,12 @@ import sys
 
 import pytest
 
-from kvferry.common.protocol.trails import SILENT_HEAD, Computation
+from kvferry.common.protocol.trails import SILENT_HEAD
 from tests.compat import snapshots, trails
+from tests.compat.trails import COMPUTATION
 from tests.support import released
 
 pytestmark = pytest.mark.parametrize("release", snapshots.list_releases("trails.json"))
-
-COMPUTATION = Computation("step-7", "adapter", "prompt", 8, {"temperature": 0.5}, {"tool parser": "hermes"})
 
 
 def build_undisturbed(api):

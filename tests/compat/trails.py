@@ -8,6 +8,7 @@ import sys
 
 import msgspec
 
+from kvferry.common.protocol import trails as protocol
 from kvferry.common.protocol.trails import FIELD, Action, Output, Record
 from kvferry.router.api.sse import split_events
 from kvferry.router.backends.proxy.resume.trail import Trail, split_withheld
@@ -25,6 +26,9 @@ EVENTS = {
 TEXTS = ["Grüße", ' "a"\n', None, None, None, "\\", " and", " end"]
 NUM_PROMPT_TOKENS = 13
 NUM_BEFORE_CUT = 6
+COMPUTATION = None
+if hasattr(protocol, "Computation"):  # 4d4d3033 has none.
+    COMPUTATION = protocol.Computation("step-7", "adapter", "prompt", 8, {"temperature": 0.5}, {"tool parser": "hermes"})
 
 
 def build_event(api, instance, text):
@@ -44,7 +48,10 @@ def serve(api, trail="", **fields):
     """Return an engine's response. Without a trail, it is that of instance 1, which fails. Each output gets ``fields``."""
     stream = Stream(Action.RESUME if trail else Action.RECORD, msgspec.json.Decoder(Record).decode_lines(trail))
     num_earlier = NUM_BEFORE_CUT if trail else 0
-    assert stream.earlier_outputs == [build_output(position) for position in range(num_earlier)]
+    expected = [build_output(position) for position in range(num_earlier)]
+    if COMPUTATION and COMPUTATION.weights in trail:
+        expected[0].computation = COMPUTATION
+    assert stream.earlier_outputs == expected
     response = b""
     for position, text in enumerate(TEXTS if trail else TEXTS[:NUM_BEFORE_CUT]):
         if position >= num_earlier:
@@ -79,6 +86,7 @@ if __name__ == "__main__":
     if sys.argv[1] == "record":
         from tests.compat import snapshots
 
-        snapshots.save("trails", {api: {"response": serve(api), **relay(serve(api))} for api in EVENTS})
+        responses = {api: serve(api, computation=COMPUTATION) for api in EVENTS}
+        snapshots.save("trails", {api: {"response": response, **relay(response)} for api, response in responses.items()})
     else:
         print(json.dumps({api: resume(api, response) for api, response in json.load(sys.stdin).items()}))

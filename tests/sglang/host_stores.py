@@ -43,6 +43,7 @@ RELEASED = {
     "7078a28": [("heads", "page_first_direct", 4)],  # It keeps only one format on a disk.
     "fed1a3c": [("heads", "layer_first", 2), ("heads", "page_head", 2), ("heads", "page_first", 1), ("latent", "layer_first", 2)],
     "4d4d3033": [("heads", "layer_first", 2)],
+    "944557f7": [("heads", "layer_first", 2)],
 }
 
 
@@ -53,6 +54,7 @@ def serve(model, layout, tp_size, *socket_dirs):
 
     hicache = import_module("kvferry.workers.sglang.hicache")
     identity = SimpleNamespace(fingerprint=Fingerprint(model, "", "bfloat16"), num_updates=0, weight_version="default")
+    identity.set_observer = lambda _: None
     hosts = [socket_dirs[rank * len(socket_dirs) // tp_size] for rank in range(tp_size)]
     ranks = [Rank(model, layout, rank, tp_size, host, len(socket_dirs)) for rank, host in enumerate(hosts)]
     with ExitStack() as stack:
@@ -211,7 +213,7 @@ def write_released(tree, sidecar):
     sys.path.insert(0, str(tree))
     for model, layout, tp_size in RELEASED[tree.name]:
         with serve(model, layout, tp_size, sidecar.socket_dir) as ranks:
-            is_shared = tree.name == "4d4d3033" or (tree.name, model) == ("fed1a3c", "latent")
+            is_shared = tree.name in ("4d4d3033", "944557f7") or (tree.name, model) == ("fed1a3c", "latent")
             num_pools = 1 if is_shared else tp_size
             wait_for_disks(num_pools, 0)
             for rank in ranks:

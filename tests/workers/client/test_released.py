@@ -51,7 +51,8 @@ def test_clients_of_an_earlier_and_the_current_release_share_a_pool(tmp_path, si
 
 
 @pytest.mark.extended
-def test_value_stored_during_a_version_rollback_is_not_deleted_by_an_earlier_remove_all(tmp_path):
+@pytest.mark.parametrize("commit", released.COMMITS[3:])
+def test_value_stored_during_a_version_rollback_is_not_deleted_by_an_earlier_remove_all(tmp_path, commit):
     @contextmanager
     def serve(*version):
         folders = f"--socket-dir={tmp_path}/s", f"--disk-dir={tmp_path}/disk"
@@ -67,7 +68,7 @@ def test_value_stored_during_a_version_rollback_is_not_deleted_by_an_earlier_rem
     with serve() as client:
         client.put_values(["removed", "stored again"], [b"old", b"old"])
         client.clear(keeps_leased=False)
-    with serve(*released.check_out(tmp_path / "old", released.COMMITS[-1])) as client:
+    with serve(*released.check_out(tmp_path / "old", commit)) as client:
         client.put_value("stored again", value)
     with serve() as client:
         assert client.get_values(["removed", "stored again"]) == [None, value]

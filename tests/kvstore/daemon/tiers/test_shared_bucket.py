@@ -122,7 +122,7 @@ async def test_one_node_finds_the_blocks_that_another_has_computed(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS)
-async def test_earlier_release_shares_a_bucket_with_the_current_one_but_ignores_partly_filled_objects(
+async def test_earlier_release_shares_a_bucket_with_the_current_one_and_reads_the_objects_that_it_knows(
     tmp_path: Path, commit: str
 ) -> None:
     url = f"file://{tmp_path}/objects"
@@ -150,7 +150,8 @@ async def test_earlier_release_shares_a_bucket_with_the_current_one_but_ignores_
         await wait_for_objects(3)
     # A sidecar that has timed this test's instant prefill would find the bucket too slow.
     async with daemon(tmp_path, "old2", url, of_sglang, within) as (_, old):
-        await wait_for_hit(old, content[:, :, : 2 * RUN_BLOCKS * LAYOUT.block_tokens])
+        whole_runs = content[:, :, : 2 * RUN_BLOCKS * LAYOUT.block_tokens]
+        await wait_for_hit(old, whole_runs if commit in released.COMMITS[:4] else content)
     async with daemon(tmp_path, "other", url, of_sglang) as (_, other):
         await wait_for_hit(other, content)
 
