@@ -30,7 +30,9 @@ __all__ = ["ClientConnection", "ClientSite", "count_max_requests"]
 log = logging.getLogger(__name__)
 
 _MAX_HEADER_BYTES = 64 << 10
-_BACKLOG = 1024
+_BACKLOG = 65535  # The kernel caps it at net.core.somaxconn. Beyond it, the connections of a burst are delayed or reset.
+# Each new connection may buffer a whole read before its request is counted, so a burst is accepted in portions.
+_MAX_ACCEPTED_AT_ONCE = 128
 _PAUSE_SECONDS = 0.02
 _WARNING_SECONDS = 60.0
 # At the connection limit, the router closes idle connections: at most this many at once, and only after this idle time.
@@ -133,7 +135,7 @@ class ClientSite(web.BaseSite):
         if len(self._pool.sockets) >= self._max_connections:
             self._pause(f"the open-file limit allows {self._max_connections}; raise it with `ulimit -Hn` or LimitNOFILE")
             return
-        for _ in range(min(_BACKLOG, self._max_connections - len(self._pool.sockets))):
+        for _ in range(min(_MAX_ACCEPTED_AT_ONCE, self._max_connections - len(self._pool.sockets))):
             try:
                 sock, _ = self._listener.accept()
             except (BlockingIOError, ConnectionAbortedError):

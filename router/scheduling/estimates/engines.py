@@ -11,8 +11,9 @@ from kvferry.router.scheduling.estimates.stalls import Streams
 
 __all__ = ["Backlog", "Profile", "prefill_features"]
 
-# Engines batch prefills, so only the total time of consecutive ones is meaningful.
-_MAX_PREFILLS_PER_SAMPLE = 6
+# Engines batch prefills, so only the total time of consecutive ones is meaningful. A sample has this many, or all that were
+# queued when it began: dozens of short prompts end together, and part of such a batch would seem to have taken no time.
+_PREFILLS_PER_SAMPLE = 6
 # An instance that is avoided for being slow yields no samples, so its slowdown fades.
 _SLOWDOWN_SECONDS = 60.0
 _SLOWDOWN_GAIN = 0.1
@@ -99,6 +100,7 @@ class Backlog:
     mirrored_tokens: int = 0
     mirrored_prefill_seconds: float = 0.0
     activity: Activity = field(default_factory=Activity)
+    _num_queued_at_sample: int = 0
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""
@@ -168,7 +170,8 @@ class Backlog:
         total = self._sample
         total = self._sample = total and features and (total[0] + features[0], total[1] + features[1], total[2] + features[2])
         self._sample_size += 1
-        if self.num_prefills and self._sample_size < min(_MAX_PREFILLS_PER_SAMPLE, fit.num_samples):
+        num_needed = max(min(_PREFILLS_PER_SAMPLE, fit.num_samples), self._num_queued_at_sample)
+        if self.num_prefills and self._sample_size < num_needed:
             return
         if total and (seconds := now - self._sample_since) > 0:
             fit.add(total, seconds)
@@ -177,4 +180,5 @@ class Backlog:
             self._slowdown_at = now
         self._sample = (0.0, 0.0, 0.0)
         self._sample_size = 0
+        self._num_queued_at_sample = self.num_prefills
         self._sample_since = now

@@ -107,13 +107,15 @@ async def test_10000_requests_of_400_kb_stay_within_the_stated_memory(tmp_path):
     head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
     request = head % len(body) + body
     loop = asyncio.get_running_loop()
+    uploads = asyncio.Semaphore(1000)  # More would overflow the kernel's own queues and buffers.
     refusals = []
 
     async def send():
         with socket.socket() as sock:
             sock.setblocking(False)
-            await loop.sock_connect(sock, ("127.0.0.1", port))
-            await loop.sock_sendall(sock, request)
+            async with uploads:
+                await loop.sock_connect(sock, ("127.0.0.1", port))
+                await loop.sock_sendall(sock, request)
             sent_at = time.monotonic()
             response = await loop.sock_recv(sock, 4096)
         refusals.append((int(response.split()[1]), time.monotonic() - sent_at))

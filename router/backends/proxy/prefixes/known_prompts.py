@@ -182,8 +182,11 @@ def _keep_end(text: bytes) -> bytes:
 
 def find_first_reply(messages: bytes) -> int:
     """Return a position in the model's first reply, or -1."""
-    found = _OUTPUT_MARK.search(messages)
-    return found.start() if found else -1
+    # The pattern is much slower than a plain search, and a first turn has no reply at which it could stop.
+    reply = messages.find(b'"role":"assistant"')
+    typed = messages.find(b'"type":"', 0, reply if reply >= 0 else None)
+    found = _OUTPUT_MARK.search(messages, typed) if typed >= 0 else None
+    return found.start() if found else reply
 
 
 def find_last_reply(messages: bytes, end: int) -> int:
