@@ -1,4 +1,4 @@
-"""The router serves or refuses every route in the installed vLLM's source, including those that need a flag or a special model."""
+"""The router serves or refuses every route in the installed vLLM's source, also those that need a flag or a special model."""
 
 import re
 from pathlib import Path

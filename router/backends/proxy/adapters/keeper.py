@@ -134,13 +134,14 @@ class AdapterKeeper:
 
     async def run(self) -> None:
         """Repair instances until cancelled."""
-        async with asyncio.TaskGroup() as self._tasks:
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
             try:
                 while True:
                     await asyncio.sleep(_CHECK_SECONDS)
                     self._states = {name: state for name, state in self._states.items() if name in self._monitors}
                     await self._recover_orders()
-                    await self._start_sweeps(self._tasks)
+                    await self._start_sweeps(tasks)
             finally:
                 self._tasks = None
 
