@@ -97,7 +97,7 @@ engine:
 
 sidecar:
   image: ""
-  storeBytes: 0 # the KV store of each rank, such as 8Gi
+  storeBytes: 0 # the KV store of each rank, such as 8Gi; auto fills the sidecar's memory request or limit, or is 16Gi
   diskBytes: 0 # the store's disk tier for each rank
   # The disk tier is in an emptyDir, which ends with the pod. persistent gives each pod a claim, in a StatefulSet.
   diskVolume: {persistent: false, size: "", storageClass: ""} # the size defaults to what the pod's ranks need

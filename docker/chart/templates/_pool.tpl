@@ -25,6 +25,7 @@ Fills in the dict that describes one pod of a pool. It receives root, role and i
 {{- $_ := set . "nics" (and (include "kvferry.engineUsesNics" $engine) $all.nixl | default dict) -}}
 {{- $_ := set . "server" (include (print "kvferry.engine." $engine.kind) . | fromYaml) -}}
 {{- with .server.Error }}{{ fail . }}{{ end -}}
+{{- if eq (toString .sidecar.storeBytes) "auto" }}{{ $_ := set .sidecar "storeBytes" (include "kvferry.autoStoreBytes" .) }}{{ end -}}
 {{- $_ := set . "needs" (include "kvferry.sidecarNeeds" . | fromYaml) -}}
 {{- /*
 The SR-IOV resource injector ignores init containers. It would give the engine a second virtual function, and Multus might attach

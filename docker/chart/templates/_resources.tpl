@@ -48,6 +48,29 @@ heap: "{{ max $heap 2147483648 }}"
 sum: {{ quote $sum }}
 {{- end }}
 
+{{/*
+Prints the size of storeBytes: auto. The scheduler needs it before the pod has a node, so it follows from the sidecar's huge pages,
+memory request or memory limit, and is 16Gi without them. It receives role, sidecar and server.
+*/}}
+{{- define "kvferry.autoStoreBytes" -}}
+{{- $given := .sidecar.resources | default dict -}}
+{{- $budget := .sidecar.hugePages | default ($given.requests).memory | default ($given.limits).memory | default "auto" -}}
+{{- if or (eq (toString $budget) "auto") (not .server.storeRanks) -}}
+16Gi
+{{- else -}}
+{{- $bare := dict "role" .role "server" .server "sidecar" (omit .sidecar "storeBytes") -}}
+{{- $needs := include "kvferry.sidecarNeeds" $bare | fromYaml -}}
+{{- $taken := add $needs.arenas (.sidecar.hugePages | empty | ternary $needs.heap 0) -}}
+{{- $room := sub (include "kvferry.quantityBytes" (list "The sidecar's memory" $budget)) $taken -}}
+{{- /* The state of each block adds 1/256 to the heap. */ -}}
+{{- $pages := div (sub $room (div $room 256)) (mul .server.storeRanks 2097152) -}}
+{{- if lt $pages 1 -}}
+{{- fail (printf "The %s sidecar needs %s without a store, so its %s leave nothing for sidecar.storeBytes=auto." .role (include "kvferry.quantity" $taken) (include "kvferry.text" $budget)) -}}
+{{- end -}}
+{{- include "kvferry.quantity" (mul $pages 2097152) -}}
+{{- end -}}
+{{- end }}
+
 {{/* Prints the memory that a sidecar should request, in bytes. It receives sidecar and needs. */}}
 {{- define "kvferry.sidecarMemory" -}}
 {{- add .needs.heap (.sidecar.hugePages | empty | ternary .needs.arenas 0) -}}

@@ -8,6 +8,7 @@ from kvferry.common.options import parse
 from kvferry.common.values import parse_size
 from kvferry.config import RouterConfig
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
+from tests.support import production
 from tests.system.deploy.helm import CHART, HelmError, find_workload, get_container, helm, list_pod_templates, render
 
 GPU = "nvidia.com/gpu"
@@ -311,3 +312,21 @@ def test_drain_seconds_value_also_limits_the_prestop_wait_for_a_replacement_pod(
     prefix, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][3:5]
     assert (seconds, pod["terminationGracePeriodSeconds"]) == ("50", 130)
     assert len(objects["Service", f"{prefix}-ready"]["metadata"]["name"]) == 63
+
+
+def test_production_recipe_has_a_store_and_keeps_the_admission_defaults():
+    rendered = helm("template", "kvferry", CHART, *production.HELM[-2:])
+    for setting in ("--store-bytes=16Gi", "KVFERRY_MTLS_DIR", "--http-cert-file", "--api-keys-file", "KVFERRY_AUDIT_KEY"):
+        assert setting in rendered
+    for flag in ("--max-queue", "--max-requests", "--max-inflight-bytes", "--idle-timeout", "--placement"):
+        assert flag not in rendered
+
+
+@pytest.mark.parametrize("kind", ["requests", "limits"])
+def test_automatic_store_fills_the_memory_of_the_sidecar(kind):
+    values = {"engine": {"tensorParallelSize": 4}, "sidecar": {"storeBytes": "auto", "resources": {kind: {"memory": "266Gi"}}}}
+    # Staging takes 4 x 2Gi, the process 2Gi, and the blocks' state 1Gi.
+    assert f"--store-bytes={255 * 1024 // 4}Mi" in get_container(render(values), "prefill", "sidecar")["args"]
+    values["sidecar"]["resources"][kind]["memory"] = "10Gi"
+    with pytest.raises(HelmError, match="needs 10Gi without a store"):
+        render(values)
