@@ -33,7 +33,7 @@ from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
-from kvferry.router.fleet.refusals import explain_with_refusal
+from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 
 __all__ = ["CombinedBackend"]
 
@@ -163,7 +163,7 @@ class CombinedBackend:
         elif not active and REFERENCE in endpoints:
             # Only malformed JSON is the client's fault. Which fields are valid depends on the engine that will be announced.
             await offload(len(raw), bodies.read, raw)
-            why = explain_with_refusal(self._registry.nodes())
+            why = explain_with_refusal(self._registry.nodes(), explain_unannounced(self._registry.find_starting_nodes()))
             raise NoWorkersError(
                 "no worker has been announced yet", where=Where(stage=Stage.ADMISSION), why=why, hint="See /ready."
             )

@@ -41,7 +41,7 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
-from kvferry.router.fleet.refusals import explain_with_refusal
+from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.evidence import Evidence
@@ -294,7 +294,8 @@ class Cluster:
             causes += (each.error for each in serving if each.error)
             return NoWorkersError(_NO_PAIR, where=Where(stage=Stage.ADMISSION), why=str(causes[0]) if causes else "", hint=hint)
         if not demand.num_tokens:
-            return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), hint=hint)
+            why = explain_unannounced(self.registry.find_starting_nodes())
+            return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
         statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]
         why = (
             "the workers with enough capacity are unavailable" if statuses else "no compatible prefill/decode pair is registered"

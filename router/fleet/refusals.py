@@ -17,6 +17,12 @@ def describe_missing_url(node: NodeInfo) -> str:
     return f"the sidecar {name} announces no URL for its engine, so set its engine_url (--engine-url) to route requests there"
 
 
+def explain_unannounced(starting: Iterable[NodeInfo]) -> str:
+    """Return why the first of these sidecars announces no engine, or "". The directory does not tell the two causes apart."""
+    name = next((node.address.node for node in starting if not node.attach_error), "")
+    return name and f"the engine of {name} is still loading, or its sidecar has neither --role nor --engine-url"
+
+
 def explain_with_refusal(nodes: Iterable[NodeInfo], why: str = "") -> str:
     """Return ``why``, followed by the reason of the first sidecar that has refused its engine, or else has no URL for it."""
     refusal = ""

@@ -13,6 +13,7 @@ CPU_FLAGS = {
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(900)
 def test_recipe_starts_without_warnings_hands_off_and_stores(servers, tmp_path):
     fleet = servers.enter_context(production.Production(tmp_path))
     log = fleet.start_router()

@@ -77,3 +77,14 @@ def test_eagle_page_keys_include_the_next_token_and_the_admin_api_finds_and_evic
 def test_audit_locates_corruption_in_the_draft_models_kv_and_inputs(servers, eagle, kind, layer):
     with servers.planting(when="received", kind=kind, layer=0, block=2):
         assert get_place(audit(eagle.url, PAIR, draw(kind, 48))) == ("decode", 0, layer, 2, "hand-off")
+
+
+def test_drafter_on_one_side_only_is_named(eagle, servers):
+    plain = servers.start_instance("plain", "decode", router=eagle.router).wait()
+    try:
+        cause = "--speculative-algorithm: EAGLE drafter here, no draft model there"
+        wait_until(lambda: cause in eagle.router.get("/ready").text, "the router names the drafter")
+    finally:
+        plain.kill()
+        plain.sidecar.kill()
+        wait_until(lambda: eagle.router.get("/ready").json()["whole"], "the instance has left")

@@ -85,3 +85,10 @@ def test_option_file_that_is_missing_too_large_or_a_directory_is_refused(path, m
 
 def test_every_cli_command_can_have_a_section_in_the_option_file():
     assert set(cli._COMMANDS) <= set(COMMANDS)
+
+
+@pytest.mark.parametrize(
+    ("flags", "seconds"), [("", 25), ("--directory=redis://redis", 1800), ("--directory=redis://redis --stop-seconds=25", 25)]
+)
+def test_only_a_router_with_peers_waits_long_for_its_streams_by_default(flags, seconds):
+    assert parse(RouterConfig, flags.split(), {}, prog="router").choose_stop_seconds() == seconds

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.sketches import Outcome, Verdict
+from kvferry.config import RouterConfig
 from kvferry.errors import ProtocolError
 from kvferry.router.audit import sampling
 from kvferry.router.audit.sampling import OVERHEAD_TOKENS, Budget, ContinuousAudit
@@ -31,7 +33,8 @@ class Metric:
 class Rig:
     """A sampler, with this object as its auditor and as its source of random numbers."""
 
-    def __init__(self):
+    def __init__(self, rate=RATE):
+        self.records = {}
         self.draw = 0.0
         self.verdict = Verdict(Outcome.RIGHT)
         self.error = None
@@ -40,8 +43,8 @@ class Rig:
         self.findings = []
         self.counts = Counter()
         metrics = SimpleNamespace(counter=lambda name: Metric(self.counts, name))
-        cluster = SimpleNamespace(metrics=metrics, gate=SimpleNamespace(controller=self))
-        self.sampler = ContinuousAudit(RATE, cluster, self, self.act)
+        cluster = SimpleNamespace(metrics=metrics, registry=self, gate=SimpleNamespace(controller=self))
+        self.sampler = ContinuousAudit(rate, cluster, self, self.act)
 
     def random(self):
         return self.draw
@@ -161,3 +164,21 @@ async def test_audit_reports_a_request_only_if_its_kv_is_wrong_and_logs_a_reason
     assert rig.findings == ([("acme", request)] if outcome is Outcome.WRONG else [])
     assert ("the reason" in caplog.text) == (outcome is Outcome.UNTESTED)
     assert rig.counts[outcome.value] == 1
+
+
+def test_default_rate_applies_only_with_an_audit_key():
+    keyed = {"KVFERRY_AUDIT_KEY": "secret"}
+    assert [sampling.choose_rate(RouterConfig().audit_rate, environ) for environ in ({}, keyed)] == [0, 0.005]
+    assert sampling.choose_rate(0.0, keyed) == 0
+    assert sampling.choose_rate(0.005, {}) == 0.005
+
+
+async def test_default_audit_waits_for_traffic_and_for_instances_that_can_be_audited(monkeypatch):
+    rig = Rig(RouterConfig().audit_rate)
+    monkeypatch.setattr(sampling, "random", rig)
+    first = rig.start(prompt_tokens=210_000)
+    assert not first.call.audit
+    await rig.finish(first)
+    assert rig.start().call.audit
+    rig.records["p"] = SimpleNamespace(features_off=[SimpleNamespace(feature=OptionalFeature.AUDITS)])
+    assert not rig.start().call.audit

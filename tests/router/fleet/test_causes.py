@@ -44,6 +44,12 @@ async def test_error_and_readiness_name_the_sidecar_that_has_no_url(fleet, other
         assert "the sidecar d announces no URL for its engine, so set its engine_url" in response.text
 
 
+async def test_error_names_the_sidecar_that_announces_no_engine(fleet):
+    await fleet.start_node("d")
+    await fleet.announce("d", worker=None)
+    assert "the engine of d is still loading, or its sidecar has neither --role" in (await fleet.ask()).text
+
+
 async def test_drafter_is_named_even_if_the_engines_announce_no_settings(fleet):
     await fleet.add("p", "d")
     await change_worker(fleet, "d", layout=replace(fleet.nodes["d"].engine.worker.layout, layers=3))

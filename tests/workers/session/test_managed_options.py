@@ -1,5 +1,8 @@
 """The ``sidecar`` setting, and the options that an engine derives for its sidecar."""
 
+import os
+import socket
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,7 +14,7 @@ from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
 from kvferry.workers.session.sidecar_options import format_flags
-from kvferry.workers.vllm.compat.server import find_api_server, find_served_name
+from kvferry.workers.vllm.compat.server import find_api_server, find_published_api_server, find_served_name, publish_api_server
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.sidecar import managed
 from kvferry.workers.vllm.topology import Topology
@@ -136,3 +139,19 @@ def test_each_rank_that_ray_places_has_exactly_one_sidecar_on_its_host(monkeypat
     places = [(host, path) for host, (path, *_) in zip(hosts, started, strict=True)]
     assert sorted(places[rank] for rank in owners) == sorted(set(places))
     assert [started[rank][1].suffix for rank in owners] == ["", *(f"r{rank}" for rank in owners[1:])]
+
+
+@pytest.mark.parametrize(("rank_host", "host"), [("head", ""), ("other", "10.0.0.1")])
+def test_rank_that_ray_starts_finds_the_api_server(tmp_path, monkeypatch, rank_host, host):
+    (tmp_path / "vllm.yaml").write_text("port: 8100\napi-key: secret")
+    monkeypatch.setitem(sys.modules, "vllm.utils.network_utils", SimpleNamespace(get_ip=lambda: "10.0.0.1"))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", {"VLLM_RAY_EXTRA_ENV_VARS_TO_COPY": "OWN", "OWN": "1"})
+        patch.setattr(socket, "gethostname", lambda: "head")
+        publish_api_server(["vllm", "serve", "model", f"--config={tmp_path}/vllm.yaml"])
+        copied = {name: os.environ[name] for name in os.environ["VLLM_RAY_EXTRA_ENV_VARS_TO_COPY"].split(",")}
+        patch.setattr(os, "environ", copied)
+        patch.setattr(socket, "gethostname", lambda: rank_host)
+        assert find_published_api_server() == (host, 8100, False)
+    assert "OWN" in copied
+    assert "secret" not in str(copied)
