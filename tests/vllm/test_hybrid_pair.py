@@ -103,6 +103,11 @@ async def test_filtered_metrics_endpoint_is_small_and_has_every_metric_that_the_
 
 
 @pytest.mark.vllm_ci
+async def test_instance_announces_its_batch_size(pair):
+    assert (await pair.decode.http.get("/health")).headers["x-kvferry-batch-size"] == "8"
+
+
+@pytest.mark.vllm_ci
 @pytest.mark.healthy_fleet
 async def test_hybrid_model_gives_correct_tokens_after_a_handoff_and_after_a_store_hit(pair):
     prompts = [make_prompts(length, 1, length)[0] for length in (65, 140)]
