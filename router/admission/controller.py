@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvferry.router.admission.queue import Entry, TenantQueue
 from kvferry.router.admission.rejections import Cause
-from kvferry.router.admission.room import has_decode_room, has_prefill_room
+from kvferry.router.admission.room import exceeds_slow_start, has_decode_room, has_prefill_room
 from kvferry.router.admission.shares import Shares
 from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE
 from kvferry.router.fleet.records import Record
@@ -39,7 +39,7 @@ class Limits:
     """The values of the admission options. Times are in seconds, and 0 turns them off.
 
     Attributes:
-        has_headroom: A tenant beyond its share leaves room for the others.
+        has_headroom: A tenant beyond its share leaves room for the others, and a model that has not been timed starts slowly.
     """
 
     max_requests: int | None = None
@@ -314,7 +314,10 @@ class Controller:
     def _can_prefill(self, demand: Demand, headroom: _Headroom, now: float) -> bool:
         def has_room(record: Record) -> bool:
             profile = self._scheduler.get_profile(record.instance)
-            return has_prefill_room(record, profile, self.limits.backlog_seconds, now, leaves_headroom=headroom.prefill)
+            if self.limits.has_headroom and exceeds_slow_start(record, profile):
+                return False
+            max_seconds = self.limits.backlog_seconds
+            return has_prefill_room(record, profile, max_seconds, self.num_routers, now, leaves_headroom=headroom.prefill)
 
         if any(map(has_room, self._list_prefills(demand))):
             return True

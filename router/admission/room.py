@@ -21,13 +21,33 @@ _MAX_HEADROOM_BACKLOG_SECONDS = 0.5
 _RESERVED_FRACTION = 1 / 16
 # What a request takes from its admission to its decode instance's batch, besides the prefill.
 _DISPATCH_SECONDS = 0.03
+# Some prefills cannot be timed, such as those that mostly fetch their prefix. So a slow start also ends after this many requests.
+_MAX_SLOW_START_REQUESTS = 128
 
 
-def has_prefill_room(record: Record, profile: Profile, max_seconds: float, now: float, *, leaves_headroom: bool) -> bool:
+def has_prefill_room(
+    record: Record, profile: Profile, max_seconds: float, num_routers: int, now: float, *, leaves_headroom: bool
+) -> bool:
     """Return whether an instance has less than ``max_seconds`` of prefill ahead of it."""
     if leaves_headroom:
         max_seconds = min(max_seconds, _HEADROOM_LATENCIES * profile.min_prefill_latency, _MAX_HEADROOM_BACKLOG_SECONDS)
-    return record.load < _MIN_LOAD * record.num_ranks or record.backlog.busy_until - now < max_seconds
+    seconds = record.backlog.busy_until - now
+    if record.load < _MIN_LOAD * record.num_ranks or seconds < max_seconds:
+        return True
+    # Another router may always be first to refill the queue, or leave no headroom. So each may always take its part.
+    own_seconds = seconds - record.backlog.get_mirrored_seconds(now)
+    return own_seconds < max_seconds / max(2, num_routers)
+
+
+def exceeds_slow_start(record: Record, profile: Profile) -> bool:
+    """Return whether an instance has as many prefills as a new estimate justifies. Each timing doubles that number.
+
+    The first predictions can be ten times too low, and no tenant can overtake a burst that has reached the engine.
+    """
+    if profile.num_requests >= _MAX_SLOW_START_REQUESTS:
+        return False
+    max_prefills = (_MIN_LOAD * record.num_ranks) << profile.prefill.num_samples
+    return record.backlog.num_prefills >= max_prefills
 
 
 def has_decode_room(record: Record, profile: Profile, num_routers: int, *, leaves_headroom: bool) -> bool:

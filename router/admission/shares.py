@@ -100,7 +100,13 @@ class Shares:
         tenant.prefills_until = min(until, now + seconds + _MAX_DEBT_SECONDS)
 
     def exceeds_prefill(self, name: str, now: float) -> bool:
-        return self._tenants[name].prefills_until > now
+        """Return whether a tenant has had its share of prefill, or keeps requesting more.
+
+        Debt is limited, so with long prompts a flood would otherwise seem within its share, and pass tenants of more weight.
+        """
+        tenant = self._tenants[name]
+        is_flooding = tenant.num_waiting > 1 and now - tenant.waiting_since >= _FLOOD_SECONDS
+        return is_flooding or tenant.prefills_until > now
 
     def exceeds_slots(self, name: str, num_slots: float) -> bool:
         tenant = self._tenants[name]

@@ -131,3 +131,39 @@ def test_sglang_puts_high_priorities_first_and_missing_or_invalid_ones_last():
     ranks = [rule.rank({}, {"priority": each}) for each in (5, "3", -9, None, "soon", [1], math.inf, math.nan)]
     assert ranks[0] < ranks[1] < ranks[2] < ranks[3]
     assert len(set(ranks[3:])) == 1
+
+
+@pytest.mark.parametrize(
+    ("num_timed", "num_earlier", "limits", "num_admitted"),
+    [(0, 0, {}, 2), (2, 0, {}, 8), (0, 128, {}, 20), (0, 0, {"has_headroom": False}, 20)],
+)
+def test_burst_reaches_an_untimed_model_gradually(num_timed, num_earlier, limits, num_admitted):
+    pools = Pools(1, **limits)
+    pools.profile.prefill.num_samples = num_timed
+    pools.profile.num_requests = num_earlier
+    for _ in range(20):
+        if pools.admits(0, prompt_tokens=16):
+            pools.place(Demand("m", prompt_tokens=16, engine=VLLM), Failures(), NOW, Random(0))
+    assert len(pools.controller.running) == num_admitted
+
+
+def test_flood_of_long_prompts_does_not_take_the_prefill_headroom_between_its_turns():
+    pools = Pools(1)
+    pools.controller.release(pools.submit(tenant="chat"), NOW)
+    pools.occupy_prefills(11)
+    for _ in range(5):
+        pools.submit(tenant="batch")
+    assert pools.controller.admit_next(NOW + 10) is None
+    chat = pools.submit(tenant="chat", now=NOW + 10)
+    assert pools.controller.admit_next(NOW + 10) is chat
+
+
+def test_router_gets_its_part_of_a_prefill_queue_that_another_keeps_full():
+    pools = Pools(1)
+    pools.profile.num_requests = 1000
+    demand = Demand("m", prompt_tokens=20_000, engine=VLLM)
+    for _ in range(3):
+        pools.adopt(demand, "m-prefill-0", "m-decode-0", NOW)
+    assert pools.admits()
+    pools.place(demand, Failures(), NOW, Random(0))
+    assert not pools.admits()
