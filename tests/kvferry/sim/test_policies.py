@@ -7,10 +7,12 @@ import pytest
 
 from kvferry.router.backends.proxy.request import _HIT_WEIGHT
 from kvferry.router.scheduling.policy import Demand, Failures, PlacementPolicy
-from kvferry.sim.config import CompareConfig
-from kvferry.sim.inputs import build_cluster, build_routing
+from kvferry.sim.config import CompareConfig, Scenario
+from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
 from kvferry.sim.model.spec import Request
+from kvferry.sim.results import summarize
 from kvferry.sim.router import Simulation
+from kvferry.sim.scenarios import apply_scenario
 
 CONFIG = CompareConfig(rack_size=2)
 SPEC = build_cluster(CONFIG, 2, 2, 0)
@@ -76,3 +78,26 @@ def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, 
     outcomes = Simulation(build_cluster(config, 1, 1, 0), build_routing(config, "prefix", 0), Spy()).run(requests)
     assert (outcomes[-1].num_cached_tokens, demands[-1].prompt_tokens, demands[-1].hit_weight) == (0, length, _HIT_WEIGHT)
     assert demands[-1].hit_ratios.get("prefill-0", 0) == pytest.approx(hit, abs=0.125)
+
+
+@pytest.mark.parametrize("scenario", Scenario)
+def test_default_placement_is_no_worse_than_prefix(scenario):
+    [window] = load_windows(CONFIG, 1, 300)
+    spec, requests = apply_scenario(scenario, build_cluster(CONFIG, 4, 4, CONFIG.store_bytes), window)
+    ttfts = {}
+    for policy in ("auto-remote", "prefix"):
+        outcomes = Simulation(spec, build_routing(CONFIG, policy, 0)).run(requests)
+        ttfts[policy] = summarize(outcomes, build_objectives(CONFIG)).ttft_mean
+    assert ttfts["auto-remote"] <= ttfts["prefix"]
+
+
+def test_growth_scenario_doubles_both_pools_after_a_third_of_the_requests():
+    sizes = []
+
+    class Spy(PlacementPolicy):
+        def choose(self, demand, candidates, *_):
+            sizes.append((len(candidates.prefills), len(candidates.decodes)))
+
+    spec, requests = apply_scenario(Scenario.GROWTH, SPEC, [Request(n, n, 2048, 2) for n in range(9)])
+    Simulation(spec, build_routing(CONFIG, "prefix", 0), Spy()).run(requests)
+    assert sizes == [(1, 1)] * 3 + [(2, 2)] * 6

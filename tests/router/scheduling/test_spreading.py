@@ -85,7 +85,11 @@ def test_burst_follows_a_copy_that_no_lookup_has_seen_yet(dispatch):
 @pytest.mark.parametrize("num_prefixes", [1, 4, 24])
 def test_each_of_several_new_prefill_instances_is_used(num_prefixes):
     added = ["prefill-1", "prefill-2", "prefill-3"]
-    assert Clients(4, 1).grow(added, 16, 8000, new_tokens=400, num_prefixes=num_prefixes, num_clients=24) > 0.12
+    clients = Clients(4, 1)
+    load = {"new_tokens": 400, "num_prefixes": num_prefixes, "num_clients": 24}
+    clients.grow(added, 12, 8000, **load)  # They spend most of this time on copies.
+    shares = clients.run(4, 8000, **load)
+    assert min(shares[name] for name in added) > 0.12
 
 
 @pytest.mark.parametrize("policy", ["auto-remote", "auto"])
