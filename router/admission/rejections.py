@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from enum import Enum
-from typing import Self
 
 from kvferry.errors import OverloadedError, Stage, Where
+
+_LIMIT_PREFIX = "the limit is "
 
 
 class Cause(Enum):
@@ -18,16 +19,16 @@ class Cause(Enum):
 
 
 class RejectedError(OverloadedError):
-    """Admission control has refused a request. ``limit`` names the setting that it met, such as ``--max-requests 8``."""
+    """Admission control has refused a request. The details are read from the text, which every copy of an error keeps."""
 
-    cause = Cause.FULL
-    limit = ""
+    @property
+    def cause(self) -> Cause:
+        return next(cause for cause, (what, _) in _MESSAGES.items() if what == self.what)
 
-    def after(self, seconds: float) -> Self:
-        timed = super().after(seconds)
-        timed.cause = self.cause
-        timed.limit = self.limit
-        return timed
+    @property
+    def limit(self) -> str:
+        """The setting that the request met, such as ``--max-requests 8``."""
+        return self.why.removeprefix(_LIMIT_PREFIX)
 
 
 _MESSAGES = {
@@ -42,7 +43,4 @@ _MESSAGES = {
 
 def create_rejection(cause: Cause, limit: str) -> RejectedError:
     what, remedy = _MESSAGES[cause]
-    error = RejectedError(what, where=Where(Stage.ADMISSION), why=f"the limit is {limit}", hint=f"Retry later, or {remedy}.")
-    error.cause = cause
-    error.limit = limit
-    return error
+    return RejectedError(what, where=Where(Stage.ADMISSION), why=_LIMIT_PREFIX + limit, hint=f"Retry later, or {remedy}.")

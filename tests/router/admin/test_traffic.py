@@ -79,6 +79,13 @@ async def test_rejections_need_attention_and_show_their_model_tenant_and_limit()
             assert len((await call(router, "ListRequests", failedOnly=True, **selection))["requests"]) == count
 
 
+async def test_rejection_by_a_full_queue_shows_its_limit():
+    async with two_models(max_requests=1, max_queue=2) as router, occupied(router, num_waiting=2):
+        await router.ask(kv_namespace="acme")
+        [error] = (await call(router, "GetTimeSeries"))["errors"]
+        assert "--max-queue 2" in error["failure"]["limit"]
+
+
 async def test_request_that_is_refused_unread_shows_a_model_that_follows_its_prompt(monkeypatch):
     monkeypatch.setattr("kvferry.router.api.failures._SKIM_SECONDS", 20)
     async with two_models(max_body_bytes=1000) as router:

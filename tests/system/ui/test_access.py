@@ -140,6 +140,7 @@ def test_dashboard_handles_sign_in_warnings_empty_views_and_a_router_outage(brow
         ui.click("Sign out")
         ui.page.goto(f"{url}/admin#key=viewer+0123456789/abcdef=")
         expect(ui.page.get_by_role("main")).to_contain_text("No instances yet")
+        expect(ui.page.get_by_label("Summary")).to_contain_text("Not serving")
         ui.expected_errors += ["status of 502", "net::ERR_"]
         ui.page.route("**/admin/api/*", lambda route: route.fulfill(status=502, body="Bad Gateway"))
         expect(ui.page.get_by_role("alert")).to_contain_text("A proxy cannot reach the router")

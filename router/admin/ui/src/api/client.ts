@@ -13,7 +13,7 @@ export type ResponseOf<M extends Method> = Methods[M]["response"];
 export const apiKey = createPersistentStore("sessionStorage", "kvferry.key");
 
 export class ApiError extends Error {
-  /** `status` is the HTTP status, or 0 if there was no response. */
+  /** `status` is the HTTP status, or 0 if the router was not reached. */
   constructor(
     readonly status: number,
     message: string,
@@ -47,6 +47,11 @@ export async function call<M extends Method>(method: M, request: RequestOf<M>, k
   if (response.ok && body) return body;
   // Authentication errors use OpenAI's envelope, and a proxy may send no JSON at all.
   const error = body?.error ?? body;
-  const cause = [502, 503, 504].includes(response.status) ? "A proxy cannot reach the router" : "The response was unexpected";
-  throw new ApiError(response.status, error?.message ?? `${cause} (HTTP status ${response.status}).`, error?.hint);
+  if (!error?.message && [502, 503, 504].includes(response.status))
+    throw new ApiError(0, `A proxy cannot reach the router (HTTP status ${response.status}).`);
+  throw new ApiError(
+    response.status,
+    error?.message ?? `The response was unexpected (HTTP status ${response.status}).`,
+    error?.hint,
+  );
 }
