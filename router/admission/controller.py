@@ -147,13 +147,18 @@ class Controller:
             return None
         if len(self._shares) > _MAX_FILL * self.max_open:
             return self._reject_excess([max(self.queues.values(), key=len)], Cause.OPEN_FILES, now)
-        if sum(each.num_bytes for each in self._models.values()) <= _MAX_FILL * self.max_bytes:
+        if excess := self._find_excess_bytes(0):
+            return self._reject(excess, Cause.BYTES, self._predict_wait(excess), now)
+        return None
+
+    def predict_shedding(self, entry: Entry) -> Rejection | None:
+        """Return the rejection of a request that is not yet submitted, if it would be the next one to be shed for memory."""
+        excess = self._find_excess_bytes(entry.num_bytes)
+        if excess is None or excess.tenant != entry.tenant or excess.priority > entry.priority:
             return None
-        largest = max((each for each in self._models.values() if each.num_waiting), key=lambda each: each.num_bytes)
-        tenant = largest.find_largest()
-        tails = filter(None, (queue.get_tail(tenant) for queue in self._list_queues(largest)))
-        excess = max(tails, key=lambda each: (each.priority, each.arrived))
-        return self._reject(excess, Cause.BYTES, self._predict_wait(excess), now)
+        if excess.demand.model != entry.demand.model:
+            return None
+        return Rejection(entry, Cause.BYTES, self._predict_wait(excess))
 
     def admit_next(self, now: float) -> Entry | None:
         """Move one request from ``waiting`` to ``running`` if there is capacity for it."""
@@ -281,6 +286,16 @@ class Controller:
             return math.inf
         num_slots = sum(each.batch.num_slots for each in set(self._list_decodes(entry.demand)))
         return min(num_slots / self.num_routers, self._count_max_running(entry.demand))
+
+    def _find_excess_bytes(self, num_new_bytes: int) -> Entry | None:
+        """Return the last waiting request of the model and tenant that hold the most memory, if memory runs short."""
+        num_bytes = num_new_bytes + sum(each.num_bytes for each in self._models.values())
+        if not self.waiting or num_bytes <= _MAX_FILL * self.max_bytes:
+            return None
+        largest = max((each for each in self._models.values() if each.num_waiting), key=lambda each: each.num_bytes)
+        tenant = largest.find_largest()
+        tails = filter(None, (queue.get_tail(tenant) for queue in self._list_queues(largest)))
+        return max(tails, key=lambda each: (each.priority, each.arrived))
 
     def _list_overfull(self, entry: Entry) -> list[TenantQueue]:
         """Return the queues of which one must lose a request, because ``entry`` has exceeded ``--max-queue``."""

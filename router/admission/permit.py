@@ -52,6 +52,13 @@ class Permit:
         self._arrived = arrived
         self._entry: Entry | None = None
 
+    def check_room(self, model: str) -> None:
+        """Raise OverloadedError if the queue has no memory for the request. This spares hashing and looking up its prompt."""
+        controller = self._gate.controller
+        if controller.waiting and (rejection := controller.predict_shedding(self._create_entry(Demand(model)))):
+            error, self.retry_after = self._gate.reject(rejection.cause, rejection.retry_seconds)
+            raise error
+
     async def acquire(self, demand: Demand, seconds_left: float, patience: float = math.inf) -> Demand:
         """Wait until the request may be placed, and return the demand to place. Raises OverloadedError if it is rejected.
 
@@ -61,15 +68,9 @@ class Permit:
         self.lookahead = None
         if self._entry is not None:
             return demand
-        self._entry = Entry(
-            demand,
-            self.tenant,
-            self._arrived,
-            deadline=self._now() + _MAX_WAIT_FRACTION * seconds_left,
-            priority=self.priority,
-            num_bytes=OVERHEAD_BYTES + self.num_body_bytes,
-            patience=patience,
-        )
+        self._entry = self._create_entry(demand)
+        self._entry.deadline = self._now() + _MAX_WAIT_FRACTION * seconds_left
+        self._entry.patience = patience
         self.admitted_at = math.inf
         try:
             rejection = await self._gate.enter(self._entry, lookahead.start if lookahead else None)
@@ -94,3 +95,6 @@ class Permit:
     def release(self) -> None:
         if self._entry:
             self._gate.leave(self._entry)
+
+    def _create_entry(self, demand: Demand) -> Entry:
+        return Entry(demand, self.tenant, self._arrived, priority=self.priority, num_bytes=OVERHEAD_BYTES + self.num_body_bytes)

@@ -2,7 +2,6 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-import httpx
 import pytest
 
 from tests.sglang.checks import PROMPTS
@@ -12,8 +11,7 @@ pytestmark = pytest.mark.sglang_ci
 
 def test_burst_of_four_batches_gets_the_same_tokens(fleet):
     def generate(_):
-        sampling = {"max_new_tokens": 16, "temperature": 0, "ignore_eos": True}
-        response = fleet.router.post("/generate", input_ids=PROMPTS[0][:20], sampling_params=sampling)
+        response = fleet.router.generate(PROMPTS[0][:20], 16)
         return response.raise_for_status().json()["output_ids"]
 
     expected = generate(0)
@@ -22,7 +20,7 @@ def test_burst_of_four_batches_gets_the_same_tokens(fleet):
 
 
 def test_decode_instance_reports_what_the_router_reads_about_its_batch(fleet):
-    [load] = httpx.get(f"{fleet.decode.url}/v1/loads", trust_env=False, timeout=60).json()["loads"]
+    [load] = fleet.decode.get("/v1/loads").json()["loads"]
     assert load["max_running_requests"] == 8
     assert "decode_transfer_queue_reqs" in load["disaggregation"]
     assert "total_prefill_uncached_tokens" in load

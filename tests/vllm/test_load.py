@@ -7,6 +7,7 @@ import aiohttp
 import pytest
 
 from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment
 from tests.vllm.fleet import expected_tokens, make_prompts
@@ -21,7 +22,8 @@ pytestmark = [
 ]
 
 
-async def test_burst_is_handed_off_and_is_overtaken_by_an_urgent_request_and_by_another_tenant(checkpoint, tmp_path):
+async def test_burst_is_handed_off_and_is_overtaken_by_an_urgent_request_and_by_another_tenant(tmp_path):
+    checkpoint = tiny_llama(tmp_path / "model")
     prompts = make_prompts("burst", 402, 40)
     expected = expected_tokens(checkpoint, prompts)
     finished = []

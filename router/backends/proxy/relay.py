@@ -55,10 +55,11 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
         and request.model.isprintable()
     ):
         exchange.log_fields["served_model"] = request.model
+    exchange.attach(request.run)
     if request.call.path in _GENERATING_PATHS:
+        request.run.permit.check_room(request.model)
         request.encoded = encode_messages(request.call.body)
         await request.track_misses(exchange.tenant)
-    exchange.attach(request.run)
     if sampler := request.sampler:
         sampler.start(request)
     try:
