@@ -267,6 +267,28 @@ async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks_and_is_no_failu
         assert not count_failures(await router.metrics())
 
 
+async def test_added_prefill_instance_gets_its_share_of_a_hot_system_prompt(fleet):
+    added, decode = fleet.decode
+    [system] = make_prompts("system", 1, 900)
+    questions = make_prompts("question", 192, 20)
+
+    async def converse():
+        responses = [await complete(router, system + questions.pop()) for _ in range(8)]
+        return [each.json()["kvferry"]["prefill"] for each in responses]
+
+    async def count_added():
+        turns = await asyncio.gather(*(converse() for _ in range(12)))
+        return sum(names.count(record.instance.label) for names in turns)
+
+    async with start_router(fleet, prefill=(*fleet.prefill, added), decode=(decode,)) as router:
+        record = router.router.cluster.registry.records[added]
+        record.cooldown_until = router.router.cluster.clock.now() + 3600
+        assert await count_added() == 0
+        record.cooldown_until = 0
+        num_added = await count_added()
+        assert num_added >= 16
+
+
 async def test_input_that_makes_the_engine_fail_does_not_affect_other_requests(fleet):
     """vLLM 0.32 responds to this with 500, as it does to a ``file:`` image, for which the test environments lack torchvision."""
     empty = {"type": "message", "role": "assistant", "id": "a", "status": "completed", "content": []}
