@@ -272,7 +272,7 @@ def _handoff(record: HandoffRecord) -> dict[str, Any]:
         "pages": report.pages,
         "transfer_seconds": report.transfer_seconds,
         "gigabytes_per_second": report.gigabytes_per_second,
-        "outcome": record.outcome.value,
+        "outcome": "cancelled" if record.is_cancelled else record.outcome.value,
         "error": _text(record.error),
         "age_seconds": record.age_seconds,
     }
