@@ -15,7 +15,16 @@ from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES
 from kvferry.router.backends.proxy.raw import outline, release
-from kvferry.router.backends.vllm import bodies, forms, invocations, realtime, reserved_fields, response_ids, stored_responses
+from kvferry.router.backends.vllm import (
+    abort_route,
+    bodies,
+    forms,
+    invocations,
+    realtime,
+    reserved_fields,
+    response_ids,
+    stored_responses,
+)
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
@@ -50,6 +59,7 @@ def create(backend: VllmBackend) -> list[Endpoint]:
     return [
         *proxied,
         Endpoint("/ping", partial(_proxy, backend, "/ping")),
+        Endpoint(abort_route.PATH, partial(abort_route.abort, backend)),
         Endpoint("/load", partial(_get_load, backend), "GET"),
         Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET"),
     ]

@@ -36,9 +36,9 @@ REFUSALS = (
         hint=f"{ASK_EACH_INSTANCE} To start from a cold cache in the whole fleet, use a new cache_salt.",
     ),
     Refusal(
-        paths=("/abort_requests", "/inference/v1/abort_requests"),
-        why="vLLM does not check whose request an ID names, and does not know the requests that wait in a router",
-        hint="Close the request's connection, which aborts it wherever it is.",
+        paths=("/abort_requests",),
+        why="it can abort all requests of an instance, and vLLM checks no API key for it",
+        hint="Close the request's connection, or use /inference/v1/abort_requests.",
     ),
     Refusal(
         paths=("/adapters", "/adapters/{adapter_name}"),

@@ -69,6 +69,23 @@ async def test_invocation_is_disaggregated_on_the_route_that_its_body_fits():
         assert router.decode[0].fetched == 2
 
 
+async def test_abort_by_id_reaches_all_decode_instances_unless_the_key_is_a_tenants(tmp_path):
+    keys = tmp_path / "keys.toml"
+    keys.write_text('[[keys]]\nname="acme"\nkey="acme"\n[[keys]]\nname="gateway"\nkey="gateway"\ntenant="*"\n')
+    body = {"request_ids": ["mine"]}
+    async with vllm_cluster([{}], [{}, {}], api_keys_file=keys) as router:
+
+        async def abort(key):
+            return await router.http.post("/inference/v1/abort_requests", json=body, headers={"x-kvferry-key": key})
+
+        assert [(await abort(key)).status_code for key in ("acme", "gateway")] == [403, 200]
+        assert [[each.body for each in server.asked] for server in router.decode] == [[body], [body]]
+        router.decode[1].breaks = True
+        response = await abort("gateway")
+        assert response.status_code == 502
+        assert router.decode[1].url in response.text
+
+
 async def test_load_counts_the_open_requests():
     hold = asyncio.Event()
     async with vllm_cluster([{}], [{"hold": hold}]) as router:
