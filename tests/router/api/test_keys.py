@@ -119,7 +119,9 @@ async def test_namespace_header_accepts_a_non_ascii_tenant_name_in_utf8_or_latin
 
 async def test_media_uuids_and_request_ids_from_a_tenants_client_do_not_reach_the_engine(router):
     image = {"type": "image_url", "image_url": {"url": "data:,"}}
-    body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}], "request_id": "resp_theirs"}
+    body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}]}
+    refused = await router.http.post("/v1/responses", json=body | {"request_id": "resp_theirs"}, headers=bearer("acme"))
+    assert refused.status_code == 400
     await router.http.post("/v1/responses", json=body, headers=bearer("acme"))
     assert router.decode[0].asked[-1].body["input"][0]["content"] == [image]
     assert "theirs" not in repr(router.decode[0].asked)
