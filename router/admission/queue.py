@@ -53,6 +53,10 @@ class _Flow:
     queued: float = 0.0
     entries: list[Entry] = field(default_factory=list)
 
+    def rank(self) -> tuple[float, bool]:
+        """Return its place in line. A new tenant ties with a flood that was alone, and a single request then goes first."""
+        return self.served, len(self.entries) > 1
+
 
 class TenantQueue:
     """The waiting requests of one pool. A tenant earns no credit while it is idle, and pays only for requests that are served."""
@@ -78,11 +82,11 @@ class TenantQueue:
 
     def peek(self) -> Entry:
         """Return the request to serve next. The queue must not be empty."""
-        return min(self._flows.values(), key=lambda flow: flow.served).entries[0]
+        return min(self._flows.values(), key=_Flow.rank).entries[0]
 
     def list_heads(self) -> list[Entry]:
         """Return each tenant's next request, in the order of their turns."""
-        return [flow.entries[0] for flow in sorted(self._flows.values(), key=attrgetter("served"))]
+        return [flow.entries[0] for flow in sorted(self._flows.values(), key=_Flow.rank)]
 
     def is_head(self, entry: Entry) -> bool:
         return self._flows[entry.tenant].entries[0] is entry
@@ -101,7 +105,7 @@ class TenantQueue:
                 yield served, entry
                 served += entry.cost / flow.weight
 
-        flows = heapq.nsmallest(num_entries, self._flows.values(), key=lambda flow: flow.served)
+        flows = heapq.nsmallest(num_entries, self._flows.values(), key=_Flow.rank)
         return [entry for _, entry in islice(heapq.merge(*map(list_starts, flows), key=lambda each: each[0]), num_entries)]
 
     def remove(self, entry: Entry, *, is_served: bool = False) -> None:
@@ -131,10 +135,10 @@ class TenantQueue:
         own = self._flows[entry.tenant]
         less_urgent = takewhile(lambda each: each.priority > entry.priority, reversed(own.entries))
         num_behind = entry.cost + sum(each.cost for each in less_urgent)
-        start = own.served + own.queued - num_behind / own.weight
+        start = own.served + (own.queued - num_behind / own.weight)
         ahead = 0.0
         for flow in self._flows.values():
-            if flow.served <= start and (head := flow.entries[0]) is not entry:
+            if flow.rank() <= (start, len(own.entries) > 1) and (head := flow.entries[0]) is not entry:
                 ahead += max(head.cost, flow.weight * min(flow.queued, start - flow.served))
         return ahead and ahead * (self.prefill_seconds - entry.prefill_seconds) / (self.num_tokens - entry.cost)
 

@@ -34,7 +34,7 @@ async def test_varying_cache_salt_does_not_give_an_api_key_a_larger_share_of_the
         assert (displaced.status_code, displaced.json()["error"]["code"]) == (429, "overloaded")
         hold.set()
         assert {each.status_code for each in await asyncio.gather(other, *tasks)} == {200}
-        assert [each.body["prompt"] for each in router.prefill[0].asked] == ["flood", "flood", "other", "flood", "flood"]
+        assert [each.body["prompt"] for each in router.prefill[0].asked] == ["flood", "other", "flood", "flood", "flood"]
         assert await router.counted('rejected_requests_total{why="full"}') == 1
 
 

@@ -79,7 +79,7 @@ def test_request_removed_from_the_queue_does_not_count_against_its_tenants_fair_
     add(queue, "a", 100), add(queue, "a", 100)
     queue.remove(add(queue, "b", 10**6))
     add(queue, "b", 100)
-    assert [serve(queue).tenant for _ in range(3)] == ["a", "b", "a"]
+    assert [serve(queue).tenant for _ in range(3)] == ["b", "a", "a"]
     assert (len(queue), queue.num_tokens) == (0, 0)
 
 

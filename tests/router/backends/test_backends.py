@@ -120,10 +120,10 @@ async def test_an_aborted_request_frees_its_slot_and_its_instances(backend, end)
         assert [record.load for record in cluster.router.cluster.registry.records.values()] == [0, 0]
 
 
-async def test_the_default_concurrency_limit_scales_with_decode_instances(monkeypatch):
+async def test_the_concurrency_limit_without_a_queue_scales_with_decode_instances(monkeypatch):
     monkeypatch.setattr("kvferry.router.admission.controller.REQUESTS_PER_DECODE", 2)
     hold = asyncio.Event()
-    async with vllm_cluster([{"hold": hold}], [{}] * 3) as router:
+    async with vllm_cluster([{"hold": hold}], [{}] * 3, max_queue=0, max_backlog=2.0) as router:
         running = [asyncio.create_task(router.ask()) for _ in range(6)]
         await eventually(lambda: len(router.prefill[0].asked) == 6, "all are admitted")
         assert (await router.ask()).status_code == 429
