@@ -181,6 +181,10 @@ class Controller:
             records = [*self._list_prefills(entry.demand), *self._list_decodes(entry.demand)]
         return max((each.batch.worked_at for each in records), default=-math.inf)
 
+    def list_shares(self) -> Iterator[tuple[str, Shares]]:
+        """Yield each base model with its tenants' shares."""
+        return ((model, shares) for (_, model), shares in self._models.items())
+
     def list_upcoming(self) -> Iterator[Entry]:
         """Yield the waiting requests whose turn is near."""
         for queue in self.queues.values():

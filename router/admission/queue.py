@@ -85,7 +85,7 @@ class TenantQueue:
         return min(self._flows.values(), key=_Flow.rank).entries[0]
 
     def list_heads(self) -> list[Entry]:
-        """Return each tenant's next request, in the order of their turns."""
+        """Return each tenant's next request, in the order of their turns. A tie goes to the shorter queue."""
         return [flow.entries[0] for flow in sorted(self._flows.values(), key=_Flow.rank)]
 
     def is_head(self, entry: Entry) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
+from itertools import chain, islice
 
 from kvferry.router.admission.queue import Entry
 
@@ -14,6 +16,9 @@ _RECENT_SECONDS = 60.0
 _FLOOD_SECONDS = 5.0
 # Prefill beyond a tenant's share counts against it for at most this long.
 _MAX_DEBT_SECONDS = 2.0
+# Routers tell tenants apart by a hash. It is short, because a tenant may be known only by its secret cache salt.
+_NUM_TAGS = 1024
+_MAX_PUBLISHED_TAGS = 4
 
 
 @dataclass(slots=True)
@@ -41,12 +46,13 @@ class Shares:
         self.num_bytes = 0
         self._tenants: dict[str, _Tenant] = {}
         self._left_at: OrderedDict[str, float] = OrderedDict()  # The recent tenants without open requests, oldest first.
+        self._has_foreign = False  # Another router keeps room for a tenant that has no open request here.
         self._total_weight = 0.0
         self._priorities = Counter[int]()  # Of the running requests.
 
     @property
     def num_tenants(self) -> int:
-        return len(self._tenants) + len(self._left_at)
+        return len(self._tenants) + len(self._left_at) + self._has_foreign
 
     def add(self, entry: Entry, weight: float, now: float) -> None:
         """Count a request as waiting."""
@@ -115,7 +121,17 @@ class Shares:
     def needs_headroom(self, name: str, now: float) -> bool:
         """Return whether another tenant may send a request that should not have to wait."""
         others = (tenant for other, tenant in self._tenants.items() if other != name)
-        return bool(self._left_at) or any(now - each.waiting_since < _FLOOD_SECONDS for each in others)
+        return self._has_absent() or any(now - each.waiting_since < _FLOOD_SECONDS for each in others)
+
+    def list_tags(self, now: float) -> list[int]:
+        """Identify some of the tenants for which the other routers should leave headroom too."""
+        self.expire(now)
+        present = (name for name, each in self._tenants.items() if now - each.waiting_since < _FLOOD_SECONDS)
+        return [_hash_tenant(name) for name in islice(chain(self._left_at, present), _MAX_PUBLISHED_TAGS)]
+
+    def apply_tags(self, tags: set[int]) -> None:
+        """Apply the results of the other routers' :meth:`list_tags`."""
+        self._has_foreign = bool(self._tenants and tags.difference(map(_hash_tenant, self._tenants)))
 
     def may_overtake(self, entry: Entry, *, among_own: bool) -> bool:
         """Return whether a less urgent request is running that no other has overtaken. This at most doubles the engines' load."""
@@ -136,12 +152,19 @@ class Shares:
         sizes = {name: each.num_bytes / each.weight for name, each in self._tenants.items() if each.num_waiting}
         return max(reversed(sizes), key=sizes.__getitem__)
 
+    def _has_absent(self) -> bool:
+        return self._has_foreign or bool(self._left_at)
+
     def _get_share(self, tenant: _Tenant) -> float:
         """Return a tenant's fraction of the instances. Those without open requests count as one together."""
-        return tenant.weight / max(tenant.weight, self._total_weight + bool(self._left_at))
+        return tenant.weight / max(tenant.weight, self._total_weight + self._has_absent())
 
     def _end_wait(self, tenant: _Tenant) -> None:
         self.num_waiting -= 1
         tenant.num_waiting -= 1
         if not tenant.num_waiting:
             tenant.waiting_since = math.inf
+
+
+def _hash_tenant(name: str) -> int:
+    return zlib.crc32(name.encode(errors="replace")) % _NUM_TAGS

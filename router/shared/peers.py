@@ -20,6 +20,7 @@ class _Status(Struct):
     num_requests: int
     work: Work
     avoided: list[Avoided]
+    tenant_tags: dict[str, list[int]] = {}  # By base model.
 
 
 class Peers:
@@ -71,12 +72,15 @@ class Peers:
     def _publish(self) -> None:
         now = self._now()
         work = measure_work(self._registry.list_with_draining(), self._controller, now)
-        status = _Status(self.count_own_requests(), work, self._registry.ledger.list_own(now))
+        tenant_tags = {model: shares.list_tags(now) for model, shares in self._controller.list_shares()}
+        status = _Status(self.count_own_requests(), work, self._registry.ledger.list_own(now), tenant_tags)
         self._topic.put(self._shared.router_id, status)
 
     def _apply(self) -> None:
         statuses = self._read()
         self._controller.num_routers = 1 + len(statuses)
+        for model, shares in self._controller.list_shares():
+            shares.apply_tags({tag for status in statuses.values() for tag in status.tenant_tags.get(model, ())})
         self._registry.ledger.foreign = [each for status in statuses.values() for each in status.avoided]
         if any(router_id < self._shared.router_id for router_id in statuses):
             self.is_oldest = False

@@ -66,6 +66,18 @@ def test_flood_leaves_slots_free_while_another_tenant_is_recent(seconds, limits,
     assert fleet.count_running() == Counter(batch=num_used, chat=32 - num_used)
 
 
+@pytest.mark.parametrize(("tenant", "num_used"), [("chat", 30), ("batch", 32)])
+def test_flood_leaves_slots_free_for_a_tenant_that_only_another_router_has_seen(tenant, num_used):
+    flooded = Fleet(32)
+    other = Fleet(32)
+    flooded.send("batch", 100)
+    other.send(tenant)
+    tags = dict(other.controller.list_shares())["m"].list_tags(NOW)
+    dict(flooded.controller.list_shares())["m"].apply_tags(set(tags))
+    flooded.finish_oldest(4)
+    assert len(flooded.flights) == num_used
+
+
 def test_two_floods_divide_all_slots_by_weight_whatever_their_prompts_cost():
     fleet = Fleet(32, weights={"gold": 3})
     fleet.send("other", 200)
