@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
+from dataclasses import replace
 
+from tests.sim.load import oracle
 from tests.sim.load.plan import HEAVY_TENANT, LIGHT_TENANT, RIVAL_TENANT
 
 DISCOVERY_SECONDS = 3.0
@@ -31,7 +33,7 @@ async def watch(world):
         await asyncio.sleep(1)
         held = {each.model.name for each in world.requests.values() if each.dispatched_at == each.ended_at == math.inf}
         for model in world.plan.models:
-            is_idle = model.name in held and _has_room(world, model, "prefill") and _has_room(world, model, "decode")
+            is_idle = model.name in held and _has_room(world, model)
             idle_seconds[model.name] = idle_seconds[model.name] + 1 if is_idle else 0
             if idle_seconds[model.name] == _MAX_IDLE_SECONDS:
                 world.report(f"idle: requests for {model.name} wait at a router, though instances of both roles have room")
@@ -56,8 +58,18 @@ def check_run(world):
     _check_leaks(world)
 
 
-def _has_room(world, model, role):
-    return any(each.has_room for each in world.list_known(model, role))
+def _count_usable_slots(model):
+    """Return the batch size, less the sixteenth that routers may keep free if the model has several tenants."""
+    is_shared = len({each.tenant for each in model.clients}) > 1
+    num_reserved = math.ceil(model.max_batch / 16) if is_shared else 0
+    return max(1, model.max_batch - num_reserved)
+
+
+def _has_room(world, model):
+    num_slots = _count_usable_slots(model)
+    can_prefill = any(not each.jobs for each in world.list_known(model, "prefill"))
+    can_decode = any(len(each.jobs) < num_slots for each in world.list_known(model, "decode"))
+    return can_prefill and can_decode
 
 
 def _check_outcome(world, request):
@@ -93,7 +105,9 @@ def _measure_turn(world, model):
         if not world.plan.announces_batches:  # A router learns the limit only after a first burst has queued at the instance.
             return math.inf
         decode_seconds = max(each.num_output_tokens for each in model.clients) * model.step_seconds
-        seconds += _REPORT_SECONDS + (1 + num_routers) * decode_seconds
+        # One batch runs, and one is on its way. Another router sends as much before it is heard from, and then has its own turn.
+        num_batches = 2 + 3 * (num_routers - 1)
+        seconds += _REPORT_SECONDS + num_batches * decode_seconds
     return seconds
 
 
@@ -117,7 +131,8 @@ def _check_throughput(world, model, served):
     main = [each for each in served if not each.client.think_seconds]
     if not main:
         return
-    expected = max(each.ended_at for each in world.expected[model.name].values())
+    timings = oracle.serve(replace(model, max_batch=_count_usable_slots(model)))
+    expected = max(each.ended_at for each in timings.values())
     ended_at = max(each.ended_at for each in main)
     longest = max(each.num_output_tokens for each in model.clients) * model.step_seconds
     if ended_at > 1.25 * expected + longest + _REPORT_SECONDS:

@@ -84,24 +84,25 @@ def draw_plan(seed):
     plan = Plan(
         seed,
         engine,
-        router_starts=[0.0] * rng.choice((1, 1, 1, 1, 1, 2, 2, 3)),
+        router_starts=[0.0] * rng.choice((1,) * 9 + (2, 2, 3)),
         weights=rng.choice(({}, {LIGHT_TENANT: 10, RIVAL_TENANT: 4}, {HEAVY_TENANT: 4, LIGHT_TENANT: 4})),
         has_cache_feeds=rng.random() < 0.7,
         announces_batches=engine == "sglang" or rng.random() < 0.8,
     )
-    [load] = rng.choices(list(_LOADS), [frequency for _, frequency in _LOADS.values()])
+    load = _CYCLE[seed % len(_CYCLE)]
     busy = _draw_model(rng, "busy", load)
     start = START_SECONDS
     if rng.random() < 0.4:  # Otherwise the load meets routers that have measured nothing.
         busy.clients += [busy.size_client(start, seconds, 0.3, num_requests=3) for seconds in (0.05, 0.4)]
         start += _WARM_UP_SECONDS
-    seconds = _LOADS[load][0](rng, busy, start)
+    seconds = _LOADS[load](rng, busy, start)
     _add_bystanders(rng, busy, start, seconds)
     if load == "shared_prompt" or rng.random() < 0.25:
         role = "prefill" if load == "shared_prompt" else rng.choice(("prefill", "decode"))
         busy.pods.append(Pod(role, round(start + rng.uniform(0.3, 0.4) * seconds, 3)))
     plan.models.append(busy)
-    for number in range(rng.choice((0, 1, 1, 2))):
+    num_neighbours = 1 if load == "flood" else rng.choice((0, 0, 1, 1, 1, 2))
+    for number in range(num_neighbours):
         plan.models.append(_draw_neighbour(rng, plan, f"other{number}", start, seconds))
     rng.shuffle(plan.models)
     return plan
@@ -124,6 +125,8 @@ def _draw_model(rng, name, load):
 def _draw_neighbour(rng, plan, name, start, seconds):
     """Return a model with little traffic of its own, which may lose all its pods."""
     model = _draw_model(rng, name, rng.choice(("quiet", "quiet", "quiet", "quiet", "burst")))
+    if rng.random() < 0.7:
+        model.pods = [Pod("prefill"), Pod("decode")]
     if model.load == "burst":
         _add_burst(rng, model, start + rng.uniform(0, seconds / 2))
     if rng.random() < 0.12:
@@ -143,15 +146,16 @@ def _draw_neighbour(rng, plan, name, start, seconds):
 def _add_bystanders(rng, model, start, seconds):
     """Make some clients leave, and add an urgent request and a tenant that has one request at a time."""
     if rng.random() < 0.3:
+        min_patience = 4.0 if model.load == "flood" else 0.0  # The first bystanders meet a flood at its peak.
         for index in rng.sample(range(len(model.clients)), len(model.clients) // 4):
-            model.clients[index] = replace(model.clients[index], patience_seconds=rng.uniform(0, seconds / 2))
+            model.clients[index] = replace(model.clients[index], patience_seconds=rng.uniform(min_patience, seconds / 2))
     if model.has_priorities:
         background, urgent = rng.choice(((None, 5), (-10, 0), (0, 1)))
         model.clients = [replace(each, urgency=background) for each in model.clients]
         at = start + rng.uniform(0.05, 0.3) * seconds
         model.clients.append(model.size_client(at, 0.1, 0.3, urgency=urgent, is_urgent=True))
-    if rng.random() < 0.6:
-        chat = model.size_client(start + rng.uniform(0.5, 3), 0.05, 0.3, num_requests=4, think_seconds=seconds / 10)
+    if rng.random() < 0.6 or model.load == "flood":
+        chat = model.size_client(start + rng.choice((0.6, 0.9, 3)), 0.05, 0.3, num_requests=4, think_seconds=seconds / 10)
         model.clients.append(replace(chat, tenant=LIGHT_TENANT, urgency=model.clients[0].urgency))
 
 
@@ -159,7 +163,8 @@ def _add_bystanders(rng, model, start, seconds):
 
 
 def _add_burst(rng, model, start):
-    for _ in range(rng.randint(4, 20)):
+    model.max_batch = rng.choice((4, model.max_batch))
+    for _ in range(rng.randint(3, 16)):
         at = start + rng.uniform(0, 1)
         model.clients.append(model.size_client(at, rng.uniform(0.01, 0.6), rng.uniform(0.1, 3), streams=rng.random() < 0.8))
     return 6.0
@@ -168,16 +173,17 @@ def _add_burst(rng, model, start):
 def _add_flood(rng, model, start):
     """Add hundreds of short requests at once, or as many batch workers."""
     model.max_batch = rng.choice((32, 64, 256, 1024))
-    num_requests = rng.choice((1, 1, 1, 2))
-    num_clients = rng.randint(300, 600) if num_requests == 1 else rng.randint(300, 400)
+    if rng.random() < 0.7:
+        model.pods = [Pod("prefill"), Pod("decode")]
+    num_clients, num_requests = rng.choices(((600, 1), (400, 1), (300, 2)), (4, 1, 1))[0]
     spread_seconds = rng.choice((0.0, 0.5))
-    prefill_seconds = rng.choice((0.002, 0.03))
+    model.prefill_rate = 8000
+    prefill_seconds, decode_seconds = rng.choices(((0.002, 5), (0.03, 1)), (2, 1))[0]
     streams = rng.random() < 0.8
     for _ in range(num_clients):
         at = start + rng.uniform(0, spread_seconds)
-        model.clients.append(
-            model.size_client(at, prefill_seconds, rng.uniform(1, 3), num_requests=num_requests, streams=streams)
-        )
+        seconds = decode_seconds * rng.uniform(1, 1.8)
+        model.clients.append(model.size_client(at, prefill_seconds, seconds, num_requests=num_requests, streams=streams))
     return 10.0 * num_requests
 
 
@@ -226,11 +232,24 @@ def _add_rivals(rng, model, start):
     return 48.0 / model.count_pods("prefill")
 
 
+def _add_workers(rng, model, start):
+    """Add a lasting overload of one role, by workers that send their next request at once."""
+    model.max_batch = rng.choice((2, 4, 8))
+    prefill_seconds, decode_seconds = rng.choice(((0.6, 0.3), (0.05, 0.6 * model.max_batch)))
+    for _ in range(20):
+        scale = rng.uniform(0.5, 1.5)
+        model.clients.append(model.size_client(start, scale * prefill_seconds, scale * decode_seconds, num_requests=4))
+    return 48.0
+
+
 _LOADS = {
-    "burst": (_add_burst, 33),
-    "flood": (_add_flood, 9),
-    "backlog": (_add_backlog, 23),
-    "long_streams": (_add_long_streams, 18),
-    "shared_prompt": (_add_shared_prompt, 8),
-    "rivals": (_add_rivals, 9),
+    "burst": _add_burst,
+    "flood": _add_flood,
+    "backlog": _add_backlog,
+    "long_streams": _add_long_streams,
+    "shared_prompt": _add_shared_prompt,
+    "rivals": _add_rivals,
+    "workers": _add_workers,
 }
+# Seeds take their loads in turn, so that any 25 in a row have each. The cheap loads are the most frequent.
+_CYCLE = [*_LOADS] + 2 * ["backlog", "long_streams"] + 14 * ["burst"]

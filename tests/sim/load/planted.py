@@ -75,6 +75,16 @@ def requests_queue_at_a_busy_prefill_instance(*_):
     return True
 
 
+@_replaces("admission.controller.exceeds_slow_start", "late tenant")
+def new_router_trusts_its_first_predictions(*_):
+    return False
+
+
+@_replaces("fleet.registry.Registry.is_absent", "not retryable")
+def model_without_pods_is_forgotten(*_):
+    return False
+
+
 @_replaces("scheduling.estimates.batch.Batch.update", "idle|slow")
 def half_of_the_batch_stays_empty(original, batch, report, now):
     original(batch, report._replace(max_size=max(1, report.max_size / 2)), now)

@@ -1,0 +1,49 @@
+"""On default flags, a fleet serves all that one engine would, and the simulation finds the bugs that are planted in it."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.sim.load.planted import PLANTED
+
+pytestmark = pytest.mark.slow
+
+_COUNTS = (
+    "model latencies",
+    "tenant latencies",
+    "priority latencies",
+    "contests",
+    "disconnects",
+    "requests in outages",
+    "requests on added instances",
+)
+
+
+def simulate(*arguments):
+    """Run the simulation in its own process, because it fixes the hash seed. Return its output if it succeeds."""
+    command = [sys.executable, "-m", "tests.sim.load", "--jobs=1", *arguments]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"replay a seed with `make sim-load SEED=n`:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def test_fleet_serves_random_loads_as_one_engine_would():
+    output = simulate("--first=0", "--seeds=40")
+    for name in _COUNTS:
+        assert re.search(rf"\d {name}", output), f"the plans have become too tame: {output}"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", PLANTED)
+def test_load_simulation_finds_an_injected_bug(name):
+    assert f"finds {name}" in simulate("--first=0", "--seeds=200", f"--plant={name}")
+
+
+@pytest.mark.extended
+def test_load_simulation_replays_a_seed_exactly():
+    trace = simulate("--seed=89")
+    assert "is sent to router1" in trace
+    assert simulate("--seed=89") == trace
