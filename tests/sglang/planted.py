@@ -1,4 +1,4 @@
-"""Plants wrong KV in an SGLang scheduler, as the JSON file that ``KVFERRY_TEST_FAULT`` names says."""
+"""Plants wrong KV or a timeout in an SGLang scheduler, as the JSON file that ``KVFERRY_TEST_FAULT`` names says."""
 
 import json
 import os
@@ -6,6 +6,7 @@ from itertools import chain
 from pathlib import Path
 
 import torch
+from sglang.srt.environ import envs
 from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
 _BLOCK = 16
@@ -103,10 +104,20 @@ def _run_with_other_weights(run, scheduler, batch, *args, **kwargs):
             weight.neg_()
 
 
+def _poll_with_timeout(poll, scheduler):
+    """Let one of SGLang's timeouts expire, so that no test needs servers of its own that were started with it."""
+    fault = _read_fault(f"timeout on {scheduler.disaggregation_mode.value}")
+    if not fault or (fault.get("is_decoding") and not any(len(each.output_ids) > 4 for each in scheduler.running_reqs)):
+        return poll(scheduler)
+    with getattr(envs, fault["variable"]).override(1e-9):
+        return poll(scheduler)
+
+
 def install():
     package = "sglang.srt.disaggregation"
     HookRegistry.register(f"{package}.decode.DecodeTransferQueue._commit_transfer_to_req", _receive, HookType.AROUND)
     target = f"{package}.prefill.SchedulerDisaggregationPrefillMixin.process_batch_result_disagg_prefill"
     HookRegistry.register(target, _before_storing, HookType.BEFORE)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler.run_batch", _run_with_other_weights, HookType.AROUND)
+    HookRegistry.register("sglang.srt.managers.scheduler.Scheduler._poll_timeout_aborts", _poll_with_timeout, HookType.AROUND)
     HookRegistry.apply_hooks()

@@ -72,8 +72,21 @@ def build_corpus():
     add("too few salts", "/generate", {"text": ["a", "b"], "cache_salt": ["a"]}, status=400, handoffs=0)
     add("-Infinity", "/v1/completions", {"logit_bias": {"5": -math.inf}}, status=400, handoffs=0)
     add("details", "/v1/chat/completions", {"return_meta_info": True, "logprobs": True})
+    add("chat", "/invocations")
+    cases["completion /invocations"] = Case("/invocations", build_body("invoked", "/v1/completions"), ignored=VERSIONS)
+    add("labels", "/generate", {"extra_key": "a", "routing_key": "b", "conversation_id": "c", "session_id": "d", "no_logs": True})
+    add("embeddings", "/generate", {"text": None, "input_embeds": [[0.5] * 64] * 3}, status=None, handoffs=0)
+    add("no output", "/generate", {"sampling_params": {"max_new_tokens": 0}})
+    add("minimum", "/generate", {"sampling_params": GREEDY | {"min_new_tokens": 4, "stop_token_ids": [*range(200)]}})
+    add("stop at once", "/generate", {"sampling_params": GREEDY | {"stop_token_ids": [*range(256)]}})
+    add("stop pattern", "/v1/completions", {"stop_regex": "..", "no_stop_trim": True} | ASCII)
+    add("penalties", "/v1/completions", {"frequency_penalty": 2, "repetition_penalty": 1.5, "logit_bias": {"70": 6}})
+    add("best of", "/v1/completions", {"best_of": 2, "suffix": "a"}, status=None, handoffs=0)
+    add("token IDs", "/v1/chat/completions", {"input_ids": [70, 71, 72]})
+    add("stored", "/v1/responses", {"store": True, "metadata": {"a": "b"}, "request_id": "resp_mine"})
     add("count", "/v1/messages/count_tokens", handoffs=0)
     for path, body in {
+        "/v1/score": {"model": "tiny", "query": "Is it ", "items": ["red", "blue"], "label_token_ids": [5, 6]},
         "/tokenize": {"prompt": "abc"},
         "/v1/tokenize": {"prompt": "abc"},
         "/detokenize": {"tokens": [70, 71]},
@@ -82,7 +95,7 @@ def build_corpus():
         "/parse_function_call": {"text": "a", "tool_call_parser": "qwen", "tools": []},
     }.items():
         cases[path] = Case(path, body, handoffs=0)
-    for path in ("/v1/models", "/v1/models/tiny", "/get_model_info", "/model_info", "/health_generate"):
+    for path in ("/v1/models", "/v1/models/tiny", "/get_model_info", "/model_info", "/health_generate", "/ping"):
         ignored = (*VERSIONS, "disaggregation_mode", "served_model_name", "load_format", "root", "radix_cache_disabled")
         cases[path] = Case(path, handoffs=0, method="GET", ignored=ignored)
     return cases

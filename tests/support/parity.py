@@ -13,6 +13,7 @@ import pytest
 
 _HOP_HEADERS = {"date", "server", "connection", "content-length", "transfer-encoding", "x-request-id"}
 _HOP_HEADERS |= {"access-control-expose-headers", "vary"}  # The router exposes its own headers to web pages.
+_HOP_HEADERS |= {"cache-control", "x-accel-buffering"}  # It also keeps proxies from buffering a stream.
 _GENERATED_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|[0-9a-f]{16,}")
 _TIME = re.compile(r"created|.*_(at|ts|latency)")
 _DELTAS = ("text", "content", "delta", "reasoning", "reasoning_content")
