@@ -47,7 +47,7 @@ class KeepAlive:
             self._pending = None
 
     def _schedule(self, seconds: float) -> None:
-        self._pending = asyncio.get_running_loop().call_later(seconds, self._start_check)
+        self._pending = asyncio.get_running_loop().call_later(max(seconds, 0.001), self._start_check)
 
     def _start_check(self) -> None:
         self._pending = asyncio.create_task(self._check())
