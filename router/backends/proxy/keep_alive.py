@@ -1,7 +1,8 @@
 """Writes to a silent stream, because proxies end a response that stays idle, as it does while its request is queued.
 
 The first write commits the response to status 200, after which an SDK no longer retries a failure. So the default comes as late
-as the usual timeout of 60 s allows. It is a blank line, because ``vllm bench serve`` loses the events that follow a comment.
+as the usual timeout of 60 s allows. It is a blank line, because some clients, such as the ``vllm bench serve`` of vLLM 0.32,
+lose the events that follow a comment.
 """
 
 from __future__ import annotations

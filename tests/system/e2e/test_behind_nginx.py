@@ -117,7 +117,7 @@ async def test_queued_and_silent_streams_outlast_the_read_timeout(kind, tmp_path
         engine.scripts = [pause]
         for body in await asyncio.gather(*map(ask, STREAMS)):
             assert "w7" in str(sse.parse(body))
-            assert not any(line.startswith(b":") for line in body.splitlines())  # `vllm bench serve` mishandles comments.
+            assert not any(line.startswith(b":") for line in body.splitlines())  # Some clients mishandle comments.
 
 
 async def test_recipe_passes_large_bodies_websockets_and_disconnects(tmp_path):
