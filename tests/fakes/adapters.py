@@ -27,6 +27,7 @@ class AdapterEngine:
         self.loaded = {}
         self.app = self._serve
         self.is_refusing = False
+        self.admin_key = ""
         self.num_calls = 0
         self.url = ""
 
@@ -37,6 +38,8 @@ class AdapterEngine:
         if not request.path.endswith(("lora_adapter", "/v1/models")):
             self.inner.models = (self.model, *self.loaded)
             return await self.inner.handle(request)
+        if self.admin_key and request.method == "POST" and request.headers.get("authorization") != f"Bearer {self.admin_key}":
+            return web.json_response({"error": "Unauthorized"}, status=401)
         messages = []
 
         async def receive():

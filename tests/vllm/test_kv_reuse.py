@@ -6,6 +6,7 @@ tokens even if nothing is transferred.
 
 import asyncio
 import base64
+import contextlib
 import io
 import time
 from dataclasses import replace
@@ -26,7 +27,7 @@ from tests.support.daemons import all_free, eventually
 from tests.vllm.conftest import PYTHON
 from tests.vllm.exact_routing import check_stored_prefixes
 from tests.vllm.first_tokens import check_first_tokens
-from tests.vllm.fleet import edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
+from tests.vllm.fleet import Server, edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -310,6 +311,44 @@ async def test_new_router_finds_stored_prefixes_on_every_api_and_with_an_adapter
     await check_stored_prefixes(fleet.pair, fleet.directory, ("tiny", "routed"), ANNOUNCE_SECONDS)
     for server in fleet.pair:
         await server.post("/v1/unload_lora_adapter", lora_name="routed")
+
+
+async def test_adapter_that_a_router_has_loaded_is_restored_by_its_successor(fleet, tmp_path):
+    prompts = make_prompts("managed")[:1]
+    expected = expected_tokens(make_adapter(fleet.old, tmp_path / "adapter", seed=5), prompts)
+    prefill, decode = ((str(each.http.base_url).rstrip("/"),) for each in fleet.pair)
+
+    @contextlib.asynccontextmanager
+    async def start_router():
+        async with cluster.serving([], prefill=prefill, decode=decode, wait_ready=False, admin_key="operator") as router:
+            records = router.router.cluster.registry.records
+            await cluster.eventually(lambda: sum(each.is_ready for each in records.values()) == 2, "both are ready", 60)
+            router.http.headers["authorization"] = "Bearer operator"
+            router.http.timeout = 180
+            yield Server(router.http)
+
+    async def is_listed():
+        return "managed" in [card["id"] for card in (await fleet.decode.http.get("/v1/models")).json()["data"]]
+
+    async with start_router() as router:
+        await router.post("/v1/load_lora_adapter", lora_name="managed", lora_path=str(tmp_path / "adapter"))
+    await fleet.decode.post("/v1/unload_lora_adapter", lora_name="managed")
+    async with start_router() as router:
+        await cluster.eventually(is_listed, "the adapter is loaded again", 60)
+        async with fleet.decode.counts(received=1, lost=0):
+            assert await router.generate(prompts, model="managed") == expected
+        await router.post("/v1/unload_lora_adapter", lora_name="managed")
+        assert not await is_listed()
+
+
+async def test_prompt_token_ids_replace_the_messages_on_both_instances(fleet):
+    prompt = make_prompts("given IDs")[0]
+    [expected] = expected_tokens(fleet.old, [prompt])
+    body = {"messages": [{"role": "user", "content": "other text"}], "kv_transfer_params": {"prompt_token_ids": prompt}}
+    body |= {"max_tokens": len(expected), "temperature": 0, "ignore_eos": True, "return_token_ids": True}
+    async with fleet.decode.counts(received=1, lost=0):
+        response = await fleet.router.http.post("/v1/chat/completions", json=body)
+    assert response.json()["choices"][0]["token_ids"] == expected
 
 
 async def test_embeddings_handoff_requires_equal_embeddings(fleet):

@@ -25,7 +25,8 @@ def list_declared_routes():
     for file in (package / "entrypoints").rglob("*.py"):
         if file.name != NOT_THE_API_SERVER:
             for verb, path in DECLARATION.findall(file.read_text()):
-                routes.add((verb.replace("websocket", "get").upper(), path.replace("{response_id}", "{id}")))
+                method = "POST" if verb.endswith("route") else verb.replace("websocket", "get").upper()
+                routes.add((method, path.replace("{response_id}", "{id}")))
     return routes
 
 

@@ -9,7 +9,7 @@ REFUSALS = (
         paths=(
             *("/sleep", "/wake_up", "/release_kv_cache_memory", "/pause", "/resume", "/checkpoint/prepare"),
             *("/checkpoint/restore", "/collective_rpc", "/scale_elastic_ep", "/v1/fault_tolerance/apply"),
-            *("/start_profile", "/stop_profile"),
+            *("/start_profile", "/stop_profile", "/fault_tolerance/apply"),
         ),
         why="it changes the state of one instance",
         hint=ASK_EACH_INSTANCE,
@@ -18,6 +18,7 @@ REFUSALS = (
         paths=(
             *("/is_sleeping", "/is_paused", "/is_scaling_elastic_ep", "/checkpoint/status", "/v1/fault_tolerance/status"),
             *("/server_info", "/kv_event_sources", "/get_world_size", "/weight_info", "/weight_checker"),
+            "/fault_tolerance/status",
         ),
         why="it describes one instance",
         hint=ASK_EACH_INSTANCE,

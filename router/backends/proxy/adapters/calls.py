@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -12,11 +13,14 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.adapters.plan import Order, Result
 from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.instances import SGLANG, VLLM
 from kvferry.router.fleet.lag import running_timeout
 
 CALL_SECONDS = 600.0
 """A load may download the adapter, and SGLang's unload waits for the adapter's requests."""
+
+SGLANG_KEY_VARIABLE = "SGLANG_ADMIN_API_KEY"
+"""SGLang's adapter routes take its admin key instead of its API key. Its own server and clients read this variable too."""
 
 _LIST_SECONDS = 10.0
 _SERVER_ERRORS = tuple(range(500, 600))  # vLLM refuses an invalid adapter with 500.
@@ -40,8 +44,11 @@ async def send_order(monitor: ProxyMonitor, order: Order, headers: Mapping[str, 
 
 async def post(monitor: ProxyMonitor, body: bytes, headers: Mapping[str, str], *, is_load: bool) -> Result:
     client = monitor.client
-    path = get_path(monitor.instance.kv_format.engine, is_load=is_load)
+    engine = monitor.instance.kv_format.engine
+    path = get_path(engine, is_load=is_load)
     headers = {**headers, "content-type": "application/json"}
+    if engine == SGLANG and (admin_key := os.environ.get(SGLANG_KEY_VARIABLE, "").strip()):
+        headers["authorization"] = f"Bearer {admin_key}"
     try:
         async with running_timeout(CALL_SECONDS):
             with await client.open(path, headers, body, allowed=_SERVER_ERRORS) as response:
@@ -56,7 +63,7 @@ async def refresh(monitor: ProxyMonitor, headers: Mapping[str, str]) -> None:
     """Update the monitor's models and adapters, if the instance lists them."""
     with suppress(TimeoutError, KvferryError):
         async with running_timeout(_LIST_SECONDS):
-            await monitor.list_models(headers)
+            await monitor.list_models({**headers, **monitor.client.key.get_headers()})
 
 
 async def fetch_receipts(monitor: ProxyMonitor) -> dict[str, Receipt] | None:

@@ -18,7 +18,7 @@ from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.adapters import MAX_ADAPTERS, MAX_BODY_BYTES, VERSION_HEADER
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
-from kvferry.router.api.errors import error_response, json_response
+from kvferry.router.api.errors import error_response, json_response, plain_error_response
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.adapters import calls
@@ -174,6 +174,10 @@ class AdapterRoutes:
     def _pass_on(self, result: Result) -> web.Response:
         if not result.status:
             raise NoWorkersError("an instance did not respond", why=result.describe(), hint="Repeat the call.")
+        if result.status == 401:  # The engine's own body would seem to be about the router's admin key.
+            setting = "--engine-api-key-file" if self._backend.engine == VLLM else calls.SGLANG_KEY_VARIABLE
+            message = f"{result.describe()}. Give the router the engine's key in {setting}."
+            return plain_error_response(401, message, "invalid_api_key")
         if result.body == _NO_SUCH_ROUTE and self._backend.engine == VLLM:
             hint = "Start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=1."
             raise NotFoundError("the instances do not change adapters at run time", why=result.describe(), hint=hint)

@@ -124,6 +124,20 @@ async def test_only_an_admin_key_changes_adapters(fleet, tmp_path):
     assert not any(each.num_calls for each in fleet.servers.values())
 
 
+@pytest.mark.parametrize("fleet", ["sglang"], indirect=True)
+async def test_router_uses_sglangs_admin_key_or_says_that_it_lacks_it(fleet, monkeypatch):
+    await fleet.start()
+    for server in fleet.servers.values():
+        server.admin_key = "engine-admin"
+    response = await fleet.load()
+    assert response.status_code == 401
+    assert "SGLANG_ADMIN_API_KEY" in response.text
+    monkeypatch.setenv("SGLANG_ADMIN_API_KEY", "engine-admin")
+    assert (await fleet.load()).status_code == 200
+    fleet.servers["d"].loaded.clear()
+    await fleet.wait_for("first")
+
+
 async def test_refusals_are_the_engines_own_and_change_nothing(fleet):
     await fleet.start()
     missing, internal = (404, 500) if fleet.engine == "vllm" else (400, 400)
