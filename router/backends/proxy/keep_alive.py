@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from typing import Any
 
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.request.dispatch import Run
+from kvferry.router.scheduling.flight import Progress
 
 __all__ = ["KEEP_ALIVE"]
 
@@ -20,6 +22,7 @@ KEEP_ALIVE = b": keep-alive\n\n"
 
 _BLANK_LINE = b"\n\n"
 _DEFAULT_SECONDS = 45.0
+_RECHECK_SECONDS = 1.0
 
 
 class KeepAlive:
@@ -53,7 +56,17 @@ class KeepAlive:
     def _start_check(self) -> None:
         self._pending = asyncio.create_task(self._check())
 
+    def _lacks_instances(self) -> bool:
+        """Return whether the request is admitted, but has no instance. That wait may end with a 503, which SDKs retry."""
+        flight = self._run.feedback.flight
+        is_placed = flight is not None and Progress.FINISHED not in flight.times
+        return math.isfinite(self._run.permit.admitted_at) and not is_placed
+
     async def _check(self) -> None:
+        is_default = self._exchange.keep_alive_seconds is None
+        if is_default and not self._exchange.response.prepared and self._lacks_instances():
+            self._schedule(_RECHECK_SECONDS)
+            return
         self._run.recall()  # Nothing may be written while a thread of the native relay has the connection.
         seconds_left = self._seconds - self._run.count_silence()
         transport = self._exchange.request.transport

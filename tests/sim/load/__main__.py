@@ -14,8 +14,8 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The router iterates over sets of names, and a replay must repeat their order.
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
-from tests.sim.load.plan import draw_plan
-from tests.sim.load.planted import PLANTED, plant
+from tests.sim.load.plan import draw_plan, get_load
+from tests.sim.load.planted import LIKELY_LOADS, PLANTED, plant
 from tests.sim.load.world import World
 from tests.sim.many import new_seeds
 
@@ -66,8 +66,9 @@ def _replay(seed, bug):
 
 
 def _find_planted(name, seeds, num_jobs):
+    ordered = sorted(seeds, key=lambda seed: get_load(seed) != LIKELY_LOADS[name])
     with plant(name), _start_workers(num_jobs) as workers:
-        for seed, violations, _ in workers.imap(_run, seeds):
+        for seed, violations, _ in workers.imap(_run, ordered):
             for violation in violations:
                 if re.match(PLANTED[name].symptom, violation):
                     print(f"seed {seed} finds {name}: {violation}", flush=True)

@@ -79,7 +79,7 @@ def _check_outcome(world, request):
         world.totals["disconnects"] += 1
     elif request.ended_at >= lost_at and request.sent_at <= back_at + DISCOVERY_SECONDS:
         world.totals["requests in outages"] += 1
-        is_cut = request.status == 200 and b'data: {"error"' in request.response
+        is_cut = request.dispatched_at < math.inf and b'data: {"error"' in request.response
         if not (request.is_served or is_cut or request.status in _RETRYABLE):
             world.report(f"not retryable: {request.describe_outcome()}")
     elif not request.is_served:

@@ -78,6 +78,10 @@ class Plan:
     models: list[Model] = field(default_factory=list, repr=False)
 
 
+def get_load(seed):
+    return _CYCLE[seed % len(_CYCLE)]
+
+
 def draw_plan(seed):
     rng = Random(seed)
     engine = rng.choice(("vllm", "vllm", "sglang"))
@@ -89,7 +93,7 @@ def draw_plan(seed):
         has_cache_feeds=rng.random() < 0.7,
         announces_batches=engine == "sglang" or rng.random() < 0.8,
     )
-    load = _CYCLE[seed % len(_CYCLE)]
+    load = get_load(seed)
     busy = _draw_model(rng, "busy", load)
     start = START_SECONDS
     if rng.random() < 0.4:  # Otherwise the load meets routers that have measured nothing.

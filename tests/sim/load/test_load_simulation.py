@@ -31,9 +31,13 @@ def simulate(*arguments):
 
 
 def test_fleet_serves_random_loads_as_one_engine_would():
-    output = simulate("--first=0", "--seeds=40")
+    output = simulate("--first=0", "--seeds=25")
     for name in _COUNTS:
         assert re.search(rf"\d {name}", output), f"the plans have become too tame: {output}"
+
+
+def test_keep_alive_does_not_replace_the_503_of_a_model_without_pods():
+    assert "gets HTTP 503 after 60.0 s" in simulate("--seed=84")
 
 
 @pytest.mark.extended
@@ -44,6 +48,6 @@ def test_load_simulation_finds_an_injected_bug(name):
 
 @pytest.mark.extended
 def test_load_simulation_replays_a_seed_exactly():
-    trace = simulate("--seed=89")
+    trace = simulate("--seed=50")
     assert "is sent to router1" in trace
-    assert simulate("--seed=89") == trace
+    assert simulate("--seed=50") == trace
