@@ -587,6 +587,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
     "kvferry.router.backends.proxy.client": {"open_session": "kvferry.router.backends.proxy.http.session:Session"},
     "kvferry.router.backends.proxy.request": {"ProxyAttempt": "kvferry.router.backends.proxy.attempt:ProxyAttempt"},
+    "kvferry.router.backends.proxy.keep_alive": {
+        "add_keep_alives": "kvferry._released.router.keep_alive:add_keep_alives",
+    },
     "kvferry.router.backends.vllm.bodies": {
         "drop_billing_header": "kvferry.router.backends.proxy.prefixes.prompt_fields:drop_billing_header"
     },

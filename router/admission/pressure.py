@@ -89,7 +89,8 @@ def _measure_pool(
     num_prefills = sum(each.instance.role.prefills for each in records)
     capacity = (limit if limit < math.inf else Limits().max_backlog) * max(1, num_prefills)
     prefill = sum(each.prefill_seconds for each in loads.values()) / capacity
-    decodes = [_measure_decode(each, loads[each], scheduler, controller) for each in records if each.instance.role.decodes]
+    pool = [each for each in records if each.instance.role.decodes]
+    decodes = [_measure_decode(each, loads[each], len(pool), scheduler, controller) for each in pool]
     decode = sum(decodes) / max(1, len(decodes))
     # Waiting requests count against the pool that holds them up, so that the other one is not scaled with it.
     if prefill >= min(decode, 1.0):
@@ -133,7 +134,7 @@ def _measure_total(record: Record, others: Load, scheduler: Scheduler, now: floa
     return load
 
 
-def _measure_decode(record: Record, load: Load, scheduler: Scheduler, controller: Controller) -> float:
+def _measure_decode(record: Record, load: Load, num_instances: int, scheduler: Scheduler, controller: Controller) -> float:
     """Return the used fraction of whichever is scarcest: request slots, KV capacity or the TPOT objective."""
     step = scheduler.get_profile(record.instance).step
     objective = controller.limits.tpot_objective
@@ -145,7 +146,7 @@ def _measure_decode(record: Record, load: Load, scheduler: Scheduler, controller
     # The slots belong to the instance, whichever routers fill them. --max-requests limits only this router.
     return max(
         load.num_decodes / num_slots,
-        num_own * max(1, controller.num_decode_instances) / (max_requests or math.inf),
+        num_own * num_instances / (max_requests or math.inf),
         load.decode_tokens / min(record.backlog.capacity_tokens, record.instance.max_tokens),
         step.predict(1.0, load.num_decodes, load.decode_tokens) / objective if objective and load.num_decodes else 0.0,
     )

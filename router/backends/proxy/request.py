@@ -18,6 +18,7 @@ from kvferry.router.backends.proxy.bodies import is_batch, is_set, measure_promp
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.recording import TextRecording
 from kvferry.router.backends.proxy.miss_tracking import MissTracker
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.prefixes.homes import Conversation, identify_conversation
 from kvferry.router.backends.proxy.raw import outline
@@ -193,7 +194,7 @@ class ProxyRequest(ABC, Generic[B]):
             self.run.completion_tokens = counts.num_output_tokens
 
     def _read_priority(self) -> int:
-        backend = self._backend
+        backend: ProxyBackend[ProxyMonitor] = self._backend
         for name in backend.cluster.registry.list_ready(self._model, backend.engine, side=1):
             if monitor := backend.monitors.get(name):
                 return monitor.priority_rule.rank(self.call.headers, self.call.body)

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Entry
+from kvferry.router.admission.pressure import measure_pressure
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
@@ -110,6 +111,14 @@ def test_priority_gives_a_tenant_no_more_than_its_share():
     fleet.now += 10
     fleet.finish_oldest(24)
     assert fleet.count_running() == {"polite": 4, "pushy": 4}
+
+
+@pytest.mark.parametrize(("size", "limits"), [(2, {}), (100, {"max_requests": 2, "max_queue": 6})])
+def test_decode_pressure_counts_the_scarcest_slots_and_no_other_models_instances(size, limits):
+    fleet = Fleet(size, **limits)
+    fleet.controller.num_decode_instances = 2
+    fleet.send(count=8)
+    assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 4
 
 
 def test_max_queue_of_0_restores_the_limit_per_decode_instance():
