@@ -1,4 +1,4 @@
-"""Plants wrong KV or a timeout in an SGLang scheduler, as the JSON file that ``KVFERRY_TEST_FAULT`` names says."""
+"""Plants wrong KV, a timeout or overload in an SGLang scheduler, as the JSON file that ``KVFERRY_TEST_FAULT`` names says."""
 
 import json
 import os
@@ -113,6 +113,13 @@ def _poll_with_timeout(poll, scheduler):
         return poll(scheduler)
 
 
+def _admit_or_shed(admit, scheduler, request):
+    if not _read_fault("overloaded"):
+        return admit(scheduler, request)
+    scheduler._abort_unavailable(request, message="The request queue is full.")
+    return False
+
+
 def install():
     package = "sglang.srt.disaggregation"
     HookRegistry.register(f"{package}.decode.DecodeTransferQueue._commit_transfer_to_req", _receive, HookType.AROUND)
@@ -120,4 +127,5 @@ def install():
     HookRegistry.register(target, _before_storing, HookType.BEFORE)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler.run_batch", _run_with_other_weights, HookType.AROUND)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler._poll_timeout_aborts", _poll_with_timeout, HookType.AROUND)
+    HookRegistry.register("sglang.srt.managers.scheduler.Scheduler._set_or_validate_priority", _admit_or_shed, HookType.AROUND)
     HookRegistry.apply_hooks()

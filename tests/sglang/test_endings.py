@@ -3,6 +3,7 @@
 import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import httpx
 import pytest
@@ -57,14 +58,14 @@ def test_disconnect_during_a_replay_releases_the_model_lock(agents):
 def test_load_shedding_and_then_the_death_of_all_prefill_instances(tmp_path, model):
     with Servers(tmp_path, model) as servers:
         router = servers.start_router("router", "--placement=load")  # Unlike the default, it uses both instances when idle.
-        shedding = servers.start_instance("p0", "prefill", "--abort-on-priority-when-disabled", router=router)
+        shedding = servers.start_instance("p0", "prefill", router=router, **servers.audit_options)
         prefill = servers.start_instance("p1", "prefill", router=router)
         decode = servers.start_instance("d", "decode", router=router)
         router.wait()
         wait_until(lambda: sum(router.get("/ready").json()["prefill"].values()) == 2, "both prefill instances are ready", 600)
-        for path in ("/v1/responses", "/generate", TEXT):
-            for stream in (False, True):
-                serve_until_retried(router, path, build_body("shed", path) | {"priority": 1, "stream": stream})
+        with servers.planting(when="overloaded"):
+            for path, stream in product(("/v1/responses", "/v1/messages"), (False, True)):
+                serve_until_retried(router, path, build_body("shed", path) | {"stream": stream})
         shedding.kill()
         wait_until(lambda: sum(router.get("/ready").json()["prefill"].values()) == 1, "one prefill instance is left")
         assert router.get("/health_generate").status_code == 200
@@ -81,7 +82,7 @@ def serve_until_retried(router, path, body):
 
     def is_retried():
         response = router.post(path, **body)
-        assert (response.status_code, "priority is disabled" in response.text) == (200, False), response.text
+        assert (response.status_code, "queue is full" in response.text) == (200, False), response.text
         return router.sum_metric(RETRIES) > num_retries
 
     wait_until(is_retried, "a request has met the instance that sheds load")
