@@ -54,8 +54,9 @@ class Request:
 
     def describe_outcome(self):
         _, _, error = self.response.partition(b'{"error"')
+        message, _, _ = error.decode().partition("\n")
         outcome = "leaves" if self.has_left else f"gets HTTP {self.status}"
-        return f"{self.name} {outcome} after {self.ended_at - self.sent_at:.1f} s {error[:300].decode()}".strip()
+        return f"{self.name} {outcome} after {self.ended_at - self.sent_at:.1f} s {message[:300]}".strip()
 
 
 class Connection(asyncio.Transport):
@@ -68,9 +69,10 @@ class Connection(asyncio.Transport):
         self._protocol = server()
         self._protocol.connection_made(self)
 
-    def send(self, target, body):
+    def post(self, name, body):
         headers = f"host: router\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {len(body)}"
-        self._protocol.data_received(f"{target} HTTP/1.1\r\n{headers}\r\n\r\n{body}".encode())
+        message = f"POST /v1/completions HTTP/1.1\r\nx-request-id: {name}\r\n{headers}\r\n\r\n{body}"
+        self._protocol.data_received(message.encode())
 
     def write(self, data):
         self._on_data(bytes(data))
@@ -121,7 +123,7 @@ async def _send(world, request):
     request.router = router.name
     world.log(f"{request.name} is sent to {router.name}")
     connection = Connection(router.server, receive)
-    connection.send("POST /v1/completions", json.dumps(_build_body(world.plan.engine, request)))
+    connection.post(request.name, json.dumps(_build_body(world.plan.engine, request)))
     if request.client.patience_seconds < math.inf:
         world.loop.call_later(request.client.patience_seconds, leave)
     await connection.closed
