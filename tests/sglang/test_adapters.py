@@ -10,10 +10,11 @@ import torch
 from safetensors.torch import save
 from transformers import AutoModelForCausalLM
 
+from tests.fakes import verify
 from tests.fakes.agent_streams import TEXT, build_case
 from tests.sglang.checks import PAGE_BYTES, Pair, assert_idle, count_sent_bytes, generate_with_retraction, read_tokens
 from tests.sglang.rollouts import list_tokens, send_trail
-from tests.sglang.servers import wait_until
+from tests.sglang.servers import ADMIN_KEY, http, wait_until
 
 RANK = 8
 MODULES = ("q_proj", "k_proj", "v_proj")
@@ -149,6 +150,32 @@ def test_retracted_request_is_prefilled_again_with_its_adapter(rig):
     fields = {"lora_path": "fixed", "extra_key": "mine", "cache_salt": "salt"}
     rig.old.check(prompt, generate_with_retraction(rig.prefill, rig.decode, prompt, 40, **fields))
     wait_until(lambda: count_sent_bytes(rig.prefill) - sent >= 6 * PAGE_BYTES, "both hand-offs are counted", 10)
+
+
+def test_adapter_that_a_router_has_loaded_is_restored_by_its_successor(rig, servers, tmp_path, monkeypatch):
+    def is_listed():
+        return "managed" in [card["id"] for card in rig.decode.get("/v1/models").json()["data"]]
+
+    def call(path, **body):
+        headers = {"x-kvferry-key": verify.ADMIN_KEY}
+        return http.post(router.url + path, json={"lora_name": "managed", **body}, headers=headers)
+
+    monkeypatch.setenv("SGLANG_ADMIN_API_KEY", ADMIN_KEY)
+    flags = "--engine=sglang", f"--prefill={rig.prefill.url}", f"--decode={rig.decode.url}", f"--admin-key={verify.ADMIN_KEY}"
+    router = servers.start_router("adapter-router", *flags).wait()
+    path = str(rig.new.write(tmp_path))
+    assert call("/load_lora_adapter", lora_path=path).json()["success"]
+    repeated = call("/load_lora_adapter", lora_path=path)
+    assert (repeated.status_code, repeated.json()["success"]) == (400, False)
+    router.kill()
+    rig.decode.post("/unload_lora_adapter", lora_name="managed").raise_for_status()
+    router.start().wait()
+    wait_until(is_listed, "the adapter is loaded again")
+    prompt = make_prompt("managed", 40)
+    rig.new.check(prompt, router.generate(prompt, lora_path="managed"))
+    assert call("/unload_lora_adapter").json()["success"]
+    assert not is_listed()
+    router.kill()
 
 
 def test_retracted_request_does_not_continue_on_another_adapter(rig, tmp_path):

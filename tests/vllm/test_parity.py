@@ -14,6 +14,8 @@ import openai
 import pytest
 import pytest_asyncio
 
+from kvferry.router.backends.proxy.refused_routes import index_by_path
+from kvferry.router.backends.vllm.refused_routes import REFUSALS
 from tests.fakes.vllm import router_process
 from tests.support.daemons import processes
 from tests.support.parity import Case
@@ -33,11 +35,19 @@ pytestmark = [
 FLAGS = ("--enable-prompt-tokens-details", "--enable-scale-out", "--enable-tokenizer-info-endpoint", '--allowed-origins=["*"]')
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 LARGE_IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * 10_000_000}}
-# The routes that change or describe one instance, or that bypass vLLM's API key.
-NOT_PROXIED = re.compile(
-    r".*(weight|abort|pause|resume|sleep|wake|reset|release|checkpoint|elastic|fault_tol|lora|adapters|profile|rpc).*"
-    r"|/(health|metrics|load|ping|invocations|server_info|kv_event_sources|get_world_size)"
-)
+# The router answers these itself, for the whole fleet.
+NOT_PROXIED = {"/health", "/metrics", "/load", "/v1/load_lora_adapter", "/v1/unload_lora_adapter"}
+# Fields that vLLM checks against others, or that shape the prompt. The router's edits for the prefill instance could break them.
+COMPLETION_FIELDS = {
+    "truncated": {"truncate_prompt_tokens": 70, "truncation_side": "left"},
+    "allowed": {"allowed_token_ids": [70, 71], "stop_token_ids": [72], "include_stop_str_in_output": True},
+    "penalties": {"presence_penalty": 1, "frequency_penalty": 1, "repetition_penalty": 1.5, "bad_words": ["e"]},
+    "grammar": {"structured_outputs": {"choice": ["yes", "no"]}},
+    "interval": {"stream": True, "stream_interval": 3},
+    "shown": {"return_token_ids": True, "return_tokens_as_token_ids": True, "return_prompt_text": True},
+    "versions": {"return_weight_versions": True, "session_id": "mine", "user": "me", "vllm_xargs": {"a": 1}},
+    "repetition": {"repetition_detection": {"max_pattern_size": 2, "min_count": 2}},
+}
 
 
 def build_corpus():
@@ -82,6 +92,11 @@ def build_corpus():
         add(f"salt {path}", path, {"cache_salt": "pepper"})
         add(f"origin {path}", path, headers={"origin": "https://chat.example"})
         add(f"derender {path}", f"{path}/derender", status=400, handoffs=0)
+        for name, fields in COMPLETION_FIELDS.items():
+            add(f"field {name} {path}", path, fields)
+    add("field cut to fit", "/v1/completions", {"prompt": "0123456789" * 120, "truncate_prompt_tokens": -1})
+    add("field truncation", "/v1/responses", {"input": "abcdefghij" * 120, "truncation": "auto"})
+    add("invocation", "/invocations", {"prompt": "invocation " * 9, "max_tokens": 8, "temperature": 0})
     add("n", "/v1/completions", {"n": 2, "temperature": 1, "top_k": 1}, ignored=("prompt_tokens_details",))
     add("echo", "/v1/completions", {"echo": True})
     add("too long", "/v1/completions", {"prompt": "x" * 2000}, status=400, handoffs=0)
@@ -111,6 +126,9 @@ def build_corpus():
         add(path, path, status=None, handoffs=0)
     for path in ("/v1/models", "/version", "/tokenizer_info", "/health_generate", "/v1/responses/resp_unknown"):
         cases[path] = Case(path, status=None, handoffs=0, method="GET")
+    cases["abort"] = Case("/inference/v1/abort_requests", {"request_ids": ["unknown"]}, status=None, handoffs=0)
+    cases["ping"] = Case("/ping", handoffs=0)
+    cases["query"] = Case("/health_generate?timeout_s=-1", status=None, handoffs=0, method="GET")
     cases["fingerprint"] = Case("/inference/v1/render_fingerprint", status=None, handoffs=0, method="GET")
     cases["cancel"] = Case("/v1/responses/resp_unknown/cancel", status=404, handoffs=0)
     return cases
@@ -156,7 +174,7 @@ async def test_parity_requests_cover_every_http_route_of_vllm(fleet):
     async with httpx.AsyncClient(trust_env=False) as http:
         paths = (await http.get(f"{fleet.plain}/openapi.json", timeout=120)).json()["paths"]
     covered = {case.path.replace("resp_unknown", "{response_id}") for case in CORPUS.values()}
-    assert {path for path in paths if not NOT_PROXIED.fullmatch(path)} <= covered
+    assert paths.keys() - NOT_PROXIED - index_by_path(REFUSALS).keys() <= covered
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses"])
@@ -187,16 +205,15 @@ async def test_stored_response_is_visible_only_to_its_tenant(fleet):
         assert (await fleet.http.post(f"{path}/cancel", headers=other)).status_code == 404
         assert (await fleet.http.post("/v1/responses", json=follow_up, headers=other)).status_code == 404
         overwriting = {"input": "other", "max_output_tokens": 2, "request_id": created["id"]}
-        assert (await fleet.http.post("/v1/responses", json=overwriting, headers=other)).json()["id"] != created["id"]
+        assert (await fleet.http.post("/v1/responses", json=overwriting, headers=other)).status_code == 400
     assert (await fleet.http.get(path, headers=owner)).json()["output"] == created["output"]
     assert (await fleet.http.post("/v1/responses", json=follow_up, headers=owner)).status_code == 200
 
 
 async def test_encoder_transfer_params_do_not_reach_the_engines(fleet):
     body = {"prompt": "the fox", "max_tokens": 2, "ec_transfer_params": {"item": {"peer_host": "127.0.0.1", "peer_port": 0}}}
-    async with expect_handoffs(fleet, 1):
-        for url in (fleet.plain, fleet.router):
-            assert (await asyncio.to_thread(Case("/v1/completions", body).send, url)).status_code == 200
+    for url, status in ((fleet.plain, 200), (fleet.router, 400)):
+        assert (await asyncio.to_thread(Case("/v1/completions", body).send, url)).status_code == status
     warned = [name for name in ("plain", "prefill", "decode") if "Got ec_tr" in (fleet.folder / f"{name}.serve.log").read_text()]
     assert warned == ["plain"]
 

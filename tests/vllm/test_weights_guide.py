@@ -30,7 +30,8 @@ pytestmark = [
 
 async def run_on_each(instances, command, expected_output):
     for instance in instances:
-        environment = os.environ | {"ENGINE": instance.url}
+        url = str(instance.http.base_url).rstrip("/")
+        environment = os.environ | {"ENGINE": url, "ROUTER": url, "ADMIN_KEY": ADMIN_KEY}
         output = await asyncio.to_thread(subprocess.check_output, ["sh", "-ec", command], env=environment, text=True)
         assert output.startswith(expected_output)
 
@@ -90,9 +91,9 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
         await check_serves(reloaded)
 
         merged = make_adapter(reloaded, tmp_path / "v2", seed=1)
-        await run_on_each(pair, load.replace("/adapters", str(tmp_path)), "Success")
+        await run_on_each([router], load.replace("/adapters", str(tmp_path)), "Success")
         await check_serves(merged, model="tuned-v2")
-        await run_on_each(pair, unload.replace("tuned-v1", "tuned-v2"), "Success")
+        await run_on_each([router], unload.replace("tuned-v1", "tuned-v2"), "Success")
 
         await update_in_turn(set_version)
         await check_serves(reloaded)
