@@ -47,11 +47,16 @@ def run(config: InitConfig) -> int:
     host = router.hostname or ""
     port = router.port or _HTTP_PORT
     url = f"https://{_join(host, port)}"
+    directory = config.directory or _join(host, _DIRECTORY_PORT)
+    if directory == _join(host, port):
+        hint = "Give --router or --directory another port."
+        raise ConfigError(f"the router's API and its directory cannot both use port {port}", hint=hint)
     try:
         expires_at = _write_certificates(config, host)
-        engine_key = _write_keys(root)
+        notices = _write_client_keys(root)
+        engine_key = _write_engine_keys(root)
         _write_router_script(root / "router", host, port, config.directory)
-        _write_engine_script(root / "engine", config.directory or _join(host, _DIRECTORY_PORT))
+        _write_engine_script(root / "engine", directory)
         _write_sglang_configs(root / "engine", _choose_listen_host(host), engine_key)
         _write_admin_script(root / "admin", url)
     except (OSError, UnicodeError) as error:
@@ -66,6 +71,8 @@ def run(config: InitConfig) -> int:
     print(f"Certificates valid until {expires_at:%Y-%m-%d}:")
     for name, purpose in purposes.items():
         print(escape_unprintable(f"  {root}/{name:<6}  {purpose}"))
+    for notice in notices:
+        print(escape_unprintable(notice))
     return 0
 
 
@@ -81,22 +88,37 @@ def _write_certificates(config: InitConfig, host: str) -> datetime:
     return authority.issue(root / "router/https", "kvferry-server", list(hosts), lifetime)
 
 
-def _write_keys(root: Path) -> str:
-    """Create the keys that do not exist yet, and return the engines' API key."""
+def _write_client_keys(root: Path) -> list[str]:
+    """Create the router's missing API keys, and return a notice for each new one that its existing key file lacks."""
+    key_file = root / "router/api-keys.toml"
     entries = []
+    notices = []
     for role, folder in (("user", "client"), ("admin", "admin")):
-        digest = hashlib.sha256(_ensure_key(root / folder / "api-key").encode()).hexdigest()
+        path = root / folder / "api-key"
+        is_new = not _has_key(path)
+        digest = hashlib.sha256(_ensure_key(path).encode()).hexdigest()
+        if is_new and key_file.exists():
+            notices.append(f'{path} is new. It works once the entry "{role}" in {key_file} has sha256 = "{digest}"')
         entries.append(f'[[keys]]\nname = "{role}"\nrole = "{role}"\nsha256 = "{digest}"\n')
-    if not (root / "router/api-keys.toml").exists():  # The operator adds and revokes keys there.
-        _write_private(root / "router/api-keys.toml", "\n".join(entries))
+    if not key_file.exists():  # The operator adds and revokes keys there.
+        _write_private(key_file, "\n".join(entries))
+    return notices
+
+
+def _write_engine_keys(root: Path) -> str:
+    """Create the missing keys that the router shares with the engines, and return the engines' API key."""
     _write_private(root / "engine/audit-key", _ensure_key(root / "router/audit-key"))
     engine_key = _ensure_key(root / "router/engine-api-key")
     _write_private(root / "engine/api-key", engine_key)
     return engine_key
 
 
+def _has_key(path: Path) -> bool:
+    return path.exists() and bool(path.read_text().strip())
+
+
 def _ensure_key(path: Path) -> str:
-    if not path.exists() or not path.read_text().strip():
+    if not _has_key(path):
         _write_private(path, secrets.token_hex(32))
     return path.read_text().strip()
 

@@ -29,6 +29,8 @@ def _parse_certificate_host(text: str) -> str:
 
 
 def _parse_router(text: str) -> str:
+    if "/" in text:
+        raise ValueError("expected HOST or HOST:PORT, without a scheme or a path")
     address = values.parse_advertised(text)
     host = _parse_certificate_host(urlsplit(f"//{address}").hostname or "")
     if address.startswith("unix:") or host in ("0.0.0.0", "::"):  # noqa: S104

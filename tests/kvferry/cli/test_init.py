@@ -1,5 +1,6 @@
 """``kvferry init``, and the manual's recipe without an engine. tests/vllm and tests/sglang run it with theirs."""
 
+import hashlib
 import json
 import os
 import subprocess
@@ -106,3 +107,29 @@ def test_unusable_router_address_is_refused(tmp_path, capsys, router):
     assert main(["init", str(tmp_path), f"--router={router}"]) == 2
     assert "--router cannot be" in capsys.readouterr().err
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["--router=router.example:7000"], "cannot both use port 7000"),
+        (["--router=router.example", "--directory=router.example:8080"], "cannot both use port 8080"),
+        (["--router=https://router.example"], "without a scheme or a path"),
+    ],
+)
+def test_address_mistake_is_explained(tmp_path, capsys, flags, message):
+    assert main(["init", str(tmp_path), *flags]) == 2
+    assert message in capsys.readouterr().err
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("folder", ["admin", "client"])
+def test_replacement_for_a_lost_key_says_how_to_activate_it(tmp_path, capsys, folder):
+    command = ["init", str(tmp_path), "--router=router.example"]
+    for _ in range(2):
+        assert main(command) == 0
+    assert "sha256" not in capsys.readouterr().out
+    key = tmp_path / folder / "api-key"
+    key.unlink()
+    assert main(command) == 0
+    assert f'sha256 = "{hashlib.sha256(key.read_bytes()).hexdigest()}"' in capsys.readouterr().out
