@@ -114,7 +114,8 @@ class Catalog:
         if not name or not registry.is_known_model(name):
             raise self.explain_unknown(name)
         if registry.has_instances(name):
-            raise InvalidRequestError(f"model {name!r} still has instances", hint="Stop them first.", field="model")
+            hint = "Unload an adapter instead. For a base model, stop them and remove them from any --prefill and --decode."
+            raise InvalidRequestError(f"model {name!r} still has instances", hint=hint, field="model")
         if name in self._expected:
             raise InvalidRequestError(f"model {name!r} is in --expected-models", hint="Remove it there first.", field="model")
         for each, known in self._topic.read().items():

@@ -14,7 +14,7 @@ from kvferry.node import EngineInfo
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FakeNode
-from tests.fakes.vllm import FakeVllm, free_port, listening
+from tests.fakes.vllm import FakeVllm, free_port, listening, vllm_cluster
 from tests.router.backends.sglang.test_backend import FakeSglang
 from tests.support.redis_server import RedisServer
 
@@ -144,6 +144,16 @@ async def test_later_routers_know_an_absent_model_until_an_operator_deletes_it(p
         assert (await second.http.delete(f"/v1/models/{name}", headers=ADMIN)).status_code == status
     for name in ("org/b", "lora"):
         await wait_for_status(first, name, 404)
+
+
+async def test_deleting_a_model_of_failed_static_instances_names_their_flags():
+    async with vllm_cluster([{}], [{}], admin_key=ADMIN_KEY) as router:
+        for server in (*router.prefill, *router.decode):
+            server.status = 503
+        await router.until(lambda body: not body["ready"])
+        response = await router.http.delete("/v1/models/m", headers=ADMIN)
+    assert response.status_code == 400
+    assert "--prefill and --decode" in response.json()["error"]["message"]
 
 
 async def test_expected_model_is_unavailable_before_its_first_pod(pods):
