@@ -150,7 +150,7 @@ class RouterApi:
             why = str(body["error"]["message"])
         except (ValueError, KeyError, TypeError):
             if status == 401:
-                hint = "Put its login and password for this host into ~/.netrc, or into the file that NETRC names."
+                hint = "Put its login and password for this host into ~/.netrc with mode 600, or into the file that NETRC names."
                 raise UnauthenticatedError(f"a proxy at {self._url} refused the call", hint=hint) from None
             why = "the server is not a compatible kvferry router"
         if status in (401, 403):
