@@ -97,9 +97,13 @@ def describe_cluster(
     is_first_start = is_loading and not any(map(loading.was_paired, models))
     if not (registry.is_ready() or registry.is_directory_only() or is_first_start):
         problems.append(("error", "", "No instances are ready to serve requests."))
+    outages = set()
     for model, coverage in models.items():
         if (gap := coverage.why) and not loading.is_awaited(model):
-            problems.append(("error", "", f"{gap[0].upper()}{gap[1:]}."))
+            sentence = f"{gap[0].upper()}{gap[1:]}."
+            problems.append(("error", "", sentence))
+            if coverage.is_outage:
+                outages.add(sentence)
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]
@@ -110,7 +114,8 @@ def describe_cluster(
         whole=is_whole(registry),
         models=sorted({each.model for each in instances if each.state != "gone"} - {""}),
         warnings=[
-            pb.ClusterWarning(severity=level, instance=name, message=text) for level, name, text in problems[:_MAX_WARNINGS]
+            pb.ClusterWarning(severity=level, instance=name, message=text, affects_clients=text in outages)
+            for level, name, text in problems[:_MAX_WARNINGS]
         ],
         links=links,
     )

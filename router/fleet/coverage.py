@@ -9,6 +9,8 @@ from kvferry.router.fleet.registry import Registry
 
 __all__ = ["Coverage", "assess_models", "explain_pause", "list_gaps"]
 
+_OUTAGE = "its requests cannot be served"
+
 
 class Coverage(NamedTuple):
     """A model's ready instances. One with both roles counts twice. ``why`` is None if a prefill and a decode instance fit."""
@@ -16,6 +18,11 @@ class Coverage(NamedTuple):
     num_prefill: int
     num_decode: int
     why: str | None
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether the model's requests fail, rather than run without disaggregation."""
+        return self.why is not None and self.why.endswith(_OUTAGE)
 
 
 def assess_models(registry: Registry) -> dict[str, Coverage]:
@@ -55,5 +62,5 @@ def _explain(registry: Registry, engine: str, model: str, num_prefill: int, num_
         gap = "no compatible prefill and decode instances"
     else:
         gap = f"no ready {'decode' if num_prefill else 'prefill' if num_decode else 'prefill and decode'} instance"
-    effect = "its decode instances run the prefills" if engine == VLLM and num_decode else "its requests cannot be served"
+    effect = "its decode instances run the prefills" if engine == VLLM and num_decode else _OUTAGE
     return f"{f'model {model}' if model else 'the model'} has {gap}, so {effect}"

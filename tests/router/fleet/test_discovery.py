@@ -139,6 +139,9 @@ async def test_readiness_dashboard_and_log_name_the_models_that_cannot_be_disagg
         overview = (await fleet.http.post("/admin/api/GetCluster", json={})).json()
         assert not overview["whole"]
         assert {f"M{gap[1:]}." for gap in gaps} <= {each["message"] for each in overview["warnings"]}
+        outages = {each["message"] for each in overview["warnings"] if each["affectsClients"]}
+        for gap in gaps:
+            assert (f"M{gap[1:]}." in outages) == ("no decode instance" in gap)
         await eventually(lambda: set(gaps) <= set(caplog.messages), "the gaps are logged")
 
     await fleet.add("p", "d")
