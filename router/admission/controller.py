@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from kvferry.router.admission.queue import Entry, TenantQueue
@@ -405,7 +405,8 @@ class Controller:
             shares.charge_prefill(entry.tenant, prediction.plan.compute * self.num_routers / num_prefills, now)
 
     def _reject_excess(self, queues: list[TenantQueue], cause: Cause, now: float) -> Rejection:
-        _, excess = max((queue.find_excess() for queue in queues), key=lambda each: (each[0], each[1].arrived))
+        tails = chain.from_iterable(queue.list_tails() for queue in queues)
+        excess = max(tails, key=lambda each: (self._shares[each].weigh_requests(each.tenant), each.arrived))
         return self._reject(excess, cause, self._predict_wait(excess), now)
 
     def _reject(self, entry: Entry, cause: Cause, retry_seconds: float, now: float) -> Rejection:

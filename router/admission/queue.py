@@ -88,6 +88,10 @@ class TenantQueue:
         """Return each tenant's next request, in the order of their turns. A tie goes to the shorter queue."""
         return [flow.entries[0] for flow in sorted(self._flows.values(), key=_Flow.rank)]
 
+    def list_tails(self) -> list[Entry]:
+        """Return each tenant's last request, newest tenant first."""
+        return [flow.entries[-1] for flow in reversed(self._flows.values())]
+
     def is_head(self, entry: Entry) -> bool:
         return self._flows[entry.tenant].entries[0] is entry
 

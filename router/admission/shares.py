@@ -147,6 +147,11 @@ class Shares:
                 balance += 1
         return balance > 0
 
+    def weigh_requests(self, name: str) -> float:
+        """Return a tenant's open requests per unit of weight."""
+        tenant = self._tenants[name]
+        return (tenant.num_running + tenant.num_waiting) / tenant.weight
+
     def find_largest(self) -> str:
         """Return the tenant that holds the most memory per unit of weight, among those that have waiting requests."""
         sizes = {name: each.num_bytes / each.weight for name, each in self._tenants.items() if each.num_waiting}
