@@ -52,6 +52,7 @@ def run(config: InitConfig) -> int:
         hint = "Give --router or --directory another port."
         raise ConfigError(f"the router's API and its directory cannot both use port {port}", hint=hint)
     try:
+        _check_directory(config)
         expires_at = _write_certificates(config, host)
         notices = _write_client_keys(root)
         engine_key = _write_engine_keys(root)
@@ -74,6 +75,14 @@ def run(config: InitConfig) -> int:
     for notice in notices:
         print(escape_unprintable(notice))
     return 0
+
+
+def _check_directory(config: InitConfig) -> None:
+    """Raise ConfigError if a repeated command would take Redis out of the scripts, because it omits ``--directory``."""
+    script = config.output / "router/run"
+    if not config.directory and script.exists() and "KVFERRY_DIRECTORY=" in script.read_text():
+        hint = "Repeat --directory, or delete that file to use the router's embedded directory."
+        raise ConfigError(f"{script} names a Redis directory, but this command names none", hint=hint)
 
 
 def _write_certificates(config: InitConfig, host: str) -> datetime:

@@ -133,3 +133,11 @@ def test_replacement_for_a_lost_key_says_how_to_activate_it(tmp_path, capsys, fo
     key.unlink()
     assert main(command) == 0
     assert f'sha256 = "{hashlib.sha256(key.read_bytes()).hexdigest()}"' in capsys.readouterr().out
+
+
+def test_renewal_without_the_directory_flag_does_not_drop_redis(tmp_path, capsys):
+    command = ["init", str(tmp_path), "--router=router.example"]
+    assert main([*command, "--directory=rediss://redis.example:6379"]) == 0
+    assert main(command) == 2
+    assert "Repeat --directory" in capsys.readouterr().err
+    assert read_variables(tmp_path / "engine")["KVFERRY_DIRECTORY"] == "rediss://redis.example:6379"
