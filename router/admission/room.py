@@ -21,6 +21,9 @@ _MAX_HEADROOM_BACKLOG_SECONDS = 0.5
 _RESERVED_FRACTION = 1 / 16
 # What a request takes from its admission to its decode instance's batch, besides the prefill.
 _DISPATCH_SECONDS = 0.03
+# Responses may be much longer than recent ones, such as after a warm-up. So whatever is predicted, a decode instance is full
+# when this many batches of its requests have been prefilled.
+_MAX_PREFILLED_BATCHES = 2
 # Some prefills cannot be timed, such as those that mostly fetch their prefix. So a slow start also ends after this many requests.
 _MAX_SLOW_START_REQUESTS = 128
 
@@ -62,6 +65,7 @@ def has_decode_room(record: Record, profile: Profile, num_routers: int, *, leave
         limit = max(1, int(num_slots + num_arriving) - num_reserved)
     else:
         limit = round(num_slots + 2 * num_arriving)
+    limit = min(limit, int(_MAX_PREFILLED_BATCHES * num_slots) + backlog.num_awaiting_prefill)
     # A router sees the end of its own requests first, and would keep all slots. So the others may always take their part.
     num_own = backlog.num_decodes - backlog.num_mirrored_decodes
     return backlog.num_decodes + backlog.num_foreign < limit or num_own < limit / max(2, num_routers)

@@ -97,6 +97,8 @@ class Flight:
             self._is_queued = False
         elif self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds += plan.compute
+        if self._is_queued:
+            self.decode.backlog.num_awaiting_prefill += 1
         self._profile.num_requests += 1
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
@@ -224,6 +226,7 @@ class Flight:
 
     def _dequeue(self, features: tuple[float, float, float] | None, now: float) -> None:
         self._is_queued = False
+        self.decode.backlog.num_awaiting_prefill -= 1
         if self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds -= self.prediction.plan.compute
         self.prefill.backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=Progress.PREFILL_DONE in self.times)

@@ -75,6 +75,7 @@ class Backlog:
         num_mirrored_decodes: The other routers' part of ``num_decodes``, which has ``mirrored_tokens``.
         mirrored_prefill_seconds: The predicted time of their flights in the prefill queue.
         activity: The recent history of the prefill queue.
+        num_awaiting_prefill: The part of ``num_decodes`` that is still in a prefill queue.
     """
 
     busy_until: float = -math.inf
@@ -101,6 +102,7 @@ class Backlog:
     mirrored_prefill_seconds: float = 0.0
     activity: Activity = field(default_factory=Activity)
     _num_queued_at_sample: int = 0
+    num_awaiting_prefill: int = 0
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""

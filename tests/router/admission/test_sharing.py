@@ -12,6 +12,7 @@ from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.estimates.batch import Batch, BatchReport
+from kvferry.router.scheduling.estimates.fits import Ratio
 from tests.router.admission.pools import NOW, Pools
 
 
@@ -54,6 +55,27 @@ def test_unequal_batches_are_filled_and_the_rest_waits():
     fleet = Fleet(4, 400)
     fleet.send(count=500)
     assert [each.load for each in fleet.decodes] == [4, 400]
+
+
+def test_burst_after_short_responses_queues_at_most_one_batch_in_the_engine():
+    fleet = Fleet(8)
+    fleet.profile.output_tokens = Ratio(1.0)
+    fleet.send(count=100)
+    assert len(fleet.flights) == 16
+
+
+def test_requests_in_prefill_do_not_count_as_a_decode_instances_queue():
+    fleet = Fleet(2)
+    fleet.profile.output_tokens = Ratio(1.0)
+    demand = Demand("m", prompt_tokens=20_000, engine=VLLM)
+    flights = [fleet.adopt(demand, "m-prefill-0", "m-decode-0", NOW) for _ in range(10)]
+    fleet.profile.num_requests = 1000
+    fleet.send(count=100)
+    assert len(fleet.flights) == 7  # This router's half of the limit: two batches, and the ten in prefill.
+    for flight in flights:
+        flight.finish(NOW)
+    fleet.finish_oldest(7)
+    assert len(fleet.flights) == 4
 
 
 @pytest.mark.parametrize(("seconds", "limits", "num_used"), [(1, {}, 30), (61, {}, 32), (1, {"has_headroom": False}, 32)])
