@@ -143,6 +143,12 @@ def test_decode_pressure_counts_the_scarcest_slots_and_no_other_models_instances
     assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 4
 
 
+def test_running_requests_count_when_a_full_queue_chooses_whom_to_reject():
+    pools = Pools(max_requests=2, max_queue=1)
+    entries = [pools.submit(tenant=tenant) for tenant in ("acme", "acme", "acme", "beta")]
+    assert [each.entry for each in pools.rejections] == [entries[2]]
+
+
 def test_max_queue_of_0_restores_the_limit_per_decode_instance():
     pools = Pools(1, max_queue=0)
     entries = [pools.submit() for _ in range(REQUESTS_PER_DECODE + 1)]
