@@ -28,6 +28,8 @@ _MIN_COST = 16
 _UPCOMING_PER_PREFILL = 4
 _MAX_UPCOMING = 64
 _STARVATION_SECONDS = 2.0
+# A busy instance can miss a health check. Its batch counts for this long after its last work, so that the queue stays in place.
+_UNREADY_SECONDS = 30.0
 _DURATION_SMOOTHING = 0.1
 # Waiting requests leave the rest of the router's memory and descriptors free. Only its body says whose a request is, so it must
 # be read before it can displace another tenant's.
@@ -318,17 +320,20 @@ class Controller:
             return True
         if not self.limits.max_backlog:
             return False
-        return not (self._can_decode(demand, headroom) and self._can_prefill(demand, headroom, now))
+        return not (self._can_decode(demand, headroom, now) and self._can_prefill(demand, headroom, now))
 
-    def _can_decode(self, demand: Demand, headroom: _Headroom) -> bool:
+    def _can_decode(self, demand: Demand, headroom: _Headroom, now: float) -> bool:
         """Return whether a decode instance has room. Without any, placement waits for one or names what is missing."""
-        has_instances = False
-        for record in self._list_decodes(demand):
+
+        def has_room(record: Record) -> bool:
             profile = self._scheduler.get_profile(record.instance)
-            if has_decode_room(record, profile, self.num_routers, leaves_headroom=headroom.decode):
-                return True
-            has_instances = True
-        return not has_instances
+            return has_decode_room(record, profile, self.num_routers, leaves_headroom=headroom.decode)
+
+        if next(self._list_decodes(demand), None):
+            return any(map(has_room, self._list_decodes(demand)))
+        unready = self._scheduler.registry.find_standalone(demand.model, demand.engine)
+        recent = [each for each in unready if now - each.batch.worked_at < _UNREADY_SECONDS]
+        return not recent or any(map(has_room, recent))
 
     def _can_prefill(self, demand: Demand, headroom: _Headroom, now: float) -> bool:
         def has_room(record: Record) -> bool:

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from kvferry.errors import PeerUnavailableError
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Entry
 from kvferry.router.admission.pressure import measure_pressure
 from kvferry.router.backends.proxy.priorities import PriorityRule
@@ -147,6 +148,18 @@ def test_running_requests_count_when_a_full_queue_chooses_whom_to_reject():
     pools = Pools(max_requests=2, max_queue=1)
     entries = [pools.submit(tenant=tenant) for tenant in ("acme", "acme", "acme", "beta")]
     assert [each.entry for each in pools.rejections] == [entries[2]]
+
+
+def test_queue_stays_in_place_while_the_only_decode_instance_misses_a_health_check():
+    fleet = Fleet(2)
+    fleet.send(count=10)
+    [decode] = fleet.decodes
+    decode.batch.note_served(NOW, NOW)
+    [status] = [each for each in fleet.registry.statuses() if each.pair.decode is decode.instance]
+    fleet.registry.record_probe(status.pair, PeerUnavailableError("the health check timed out"), NOW)
+    assert not decode.is_ready
+    assert fleet.controller.admit_next(NOW + 5) is None
+    assert fleet.controller.admit_next(NOW + 31)
 
 
 def test_max_queue_of_0_restores_the_limit_per_decode_instance():
