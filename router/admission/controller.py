@@ -324,10 +324,11 @@ class Controller:
 
     def _can_decode(self, demand: Demand, headroom: _Headroom, now: float) -> bool:
         """Return whether a decode instance has room. Without any, placement waits for one or names what is missing."""
+        num_prefills = len(self._scheduler.registry.list_ready(demand.model, demand.engine, side=0))
 
         def has_room(record: Record) -> bool:
             profile = self._scheduler.get_profile(record.instance)
-            return has_decode_room(record, profile, self.num_routers, leaves_headroom=headroom.decode)
+            return has_decode_room(record, profile, self.num_routers, num_prefills=num_prefills, leaves_headroom=headroom.decode)
 
         if next(self._list_decodes(demand), None):
             return any(map(has_room, self._list_decodes(demand)))

@@ -107,6 +107,10 @@ class Gate:
         self.controller.release(entry, self._now())
         self._schedule(0)
 
+    def wake(self) -> None:
+        """Check the queue now, because an instance may have room."""
+        self._schedule(0)
+
     def update_gauges(self, others: Work | None = None) -> None:
         gauges = pressure, requests, tokens = [self._metrics.gauge(name) for name in _GAUGES]
         for gauge in gauges:

@@ -22,8 +22,8 @@ _RESERVED_FRACTION = 1 / 16
 # What a request takes from its admission to its decode instance's batch, besides the prefill.
 _DISPATCH_SECONDS = 0.03
 # Responses may be much longer than recent ones, such as after a warm-up. So whatever is predicted, a decode instance is full
-# when this many batches of its requests have been prefilled.
-_MAX_PREFILLED_BATCHES = 2
+# with this many batches of requests, besides the few that keep each of the prefill instances busy.
+_MAX_BATCHES = 2
 # Some prefills cannot be timed, such as those that mostly fetch their prefix. So a slow start also ends after this many requests.
 _MAX_SLOW_START_REQUESTS = 128
 
@@ -53,7 +53,7 @@ def exceeds_slow_start(record: Record, profile: Profile) -> bool:
     return record.backlog.num_prefills >= max_prefills
 
 
-def has_decode_room(record: Record, profile: Profile, num_routers: int, *, leaves_headroom: bool) -> bool:
+def has_decode_room(record: Record, profile: Profile, num_routers: int, *, num_prefills: int, leaves_headroom: bool) -> bool:
     """Return whether an instance is likely to have a free slot when a request that starts now has its KV."""
     num_slots = record.batch.num_slots
     if num_slots == math.inf:
@@ -65,7 +65,8 @@ def has_decode_room(record: Record, profile: Profile, num_routers: int, *, leave
         limit = max(1, int(num_slots + num_arriving) - num_reserved)
     else:
         limit = round(num_slots + 2 * num_arriving)
-    limit = min(limit, int(_MAX_PREFILLED_BATCHES * num_slots) + backlog.num_awaiting_prefill)
+    num_prefilling = min(backlog.num_awaiting_prefill, _MIN_LOAD * num_prefills)
+    limit = min(limit, int(_MAX_BATCHES * num_slots) + num_prefilling)
     # A router sees the end of its own requests first, and would keep all slots. So the others may always take their part.
     num_own = backlog.num_decodes - backlog.num_mirrored_decodes
     return backlog.num_decodes + backlog.num_foreign < limit or num_own < limit / max(2, num_routers)

@@ -531,7 +531,7 @@ class Run(Generic[T]):
         pair, flight = await place_attempt(
             self._cluster, self._demand, self._failures, self._expires_at, is_moving=self.is_moving
         )
-        self.feedback = Feedback(flight, self._now)
+        self.feedback = Feedback(flight, self._now, on_prefilled=self._cluster.gate.wake)
         if flight is not None:
             self.timeline.note_choice(self._cluster.registry, flight)
             self._failures.check_weights(pair.decode)

@@ -31,11 +31,12 @@ class Feedback:
         is_holding_output: The router is holding back the decode instance's output, so a pause is not that instance's fault.
     """
 
-    def __init__(self, flight: Flight | None, now: Callable[[], float]) -> None:
+    def __init__(self, flight: Flight | None, now: Callable[[], float], on_prefilled: Callable[[], None] = lambda: None) -> None:
         self.flight = flight
         self.num_outputs = 0
         self.is_holding_output = False
         self._now = now
+        self._on_prefilled = on_prefilled
         self._has_token = False
 
     @property
@@ -61,6 +62,8 @@ class Feedback:
                     flight.demand.release_hashes()
                     self._has_token = True
                     flight.first_token(self._now())
+                    if flight.pair.is_aggregated:
+                        self._on_prefilled()
                 if isinstance(output, bytes):
                     self.num_outputs = _find_count(_OUTPUT_TOKENS, output) or self.num_outputs + output.count(b"data: {")
                 else:
@@ -81,6 +84,7 @@ class Feedback:
             num_tokens = _find_count(_PROMPT_TOKENS, response) or 0
             num_tokens += sum(map(int, _CACHE_INPUT_TOKENS.findall(response)))
             self.flight.prefill_done(self._now(), num_tokens, _find_count(_CACHED_TOKENS, response))
+            self._on_prefilled()
         return response
 
     def expect_report(self, report: asyncio.Future[HandoffReport | None] | None) -> None:

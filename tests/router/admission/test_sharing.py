@@ -65,17 +65,17 @@ def test_burst_after_short_responses_queues_at_most_one_batch_in_the_engine():
     assert len(fleet.flights) == 16
 
 
-def test_requests_in_prefill_do_not_count_as_a_decode_instances_queue():
+def test_only_two_requests_per_prefill_instance_raise_a_decode_instances_limit():
     fleet = Fleet(2)
     fleet.profile.output_tokens = Ratio(1.0)
     demand = Demand("m", prompt_tokens=20_000, engine=VLLM)
     flights = [fleet.adopt(demand, "m-prefill-0", "m-decode-0", NOW) for _ in range(10)]
     fleet.profile.num_requests = 1000
     fleet.send(count=100)
-    assert len(fleet.flights) == 7  # This router's half of the limit: two batches, and the ten in prefill.
+    assert len(fleet.flights) == 3  # This router's half of the limit: two batches, and two in prefill.
     for flight in flights:
         flight.finish(NOW)
-    fleet.finish_oldest(7)
+    fleet.finish_oldest(3)
     assert len(fleet.flights) == 4
 
 

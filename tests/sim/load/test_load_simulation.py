@@ -51,3 +51,7 @@ def test_load_simulation_replays_a_seed_exactly():
     trace = simulate("--seed=50")
     assert "is sent to router1" in trace
     assert simulate("--seed=50") == trace
+
+
+def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
+    assert "VIOLATION" not in simulate("--seed=1476")
