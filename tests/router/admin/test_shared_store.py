@@ -169,9 +169,8 @@ async def test_router_warns_but_stays_ready_if_an_instance_cannot_use_its_kv_sto
         ready = await fleet.http.get("/ready")
         expected = f"d cannot use the KV store that --store-bytes asks for: {why}"
         assert (ready.status_code, ready.json()["whole"], ready.json()["warnings"]) == (200, True, [expected])
-        assert {"severity": "warning", "instance": "d", "message": expected, "isSecurity": False} in (
-            await fleet.admin("GetCluster")
-        )["warnings"]
+        warning = {"severity": "warning", "instance": "d", "message": expected, "isSecurity": False}
+        assert warning | {"affectsClients": False, "model": ""} in (await fleet.admin("GetCluster"))["warnings"]
         await fleet.store("p", TEXT)
         assert why in (await fleet.admin("MigratePrefix", prefix=QUERY, destination="d"))["message"]
 

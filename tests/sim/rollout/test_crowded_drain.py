@@ -21,7 +21,9 @@ def _restore_logging(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("engine", ["sglang", pytest.param("vllm", marks=pytest.mark.extended)])
-def test_three_routers_move_only_as_many_requests_as_the_targets_have_room_for(engine):
+def test_three_routers_move_only_as_many_requests_as_the_targets_have_room_for(engine, monkeypatch):
+    # New routers would still be releasing the burst when the target starts, and place requests there that need no move.
+    monkeypatch.setattr("kvferry.router.admission.room._MAX_SLOW_START_REQUESTS", 0)
     target = Settings(capacity=16_640, num_servers=2)  # For 32 streams of up to 416 tokens, with a quarter to spare.
     plan = Plan(
         seed=0,

@@ -87,6 +87,7 @@ async def test_router_memory_stops_growing_once_its_bounded_histories_are_full(t
     for name, value in {
         "admin.requests._MAX_REQUESTS": 2,
         "admin.requests._MAX_UNSHARED": 2,
+        "api.labels.MAX_NAMED_ACCOUNTS": 2,
         "backends.proxy.prefixes.recent_blocks._RECENT_SECONDS": 1e-6,
         "admin.series._MAX_WINDOW_SECONDS": 5,
         "scheduling.estimates.fits._BATCH_SIZE": 1,
