@@ -29,6 +29,7 @@ SLOW_PATHS = {
         {
             "no_cache_reports": "no instance reports the contents of its cache",
             "timeout": "the engine did not tokenize the prompt in time",
+            "busy": "the instance was already tokenizing many prompts for the router",
             "unavailable": "the instance that was to tokenize the prompt did not respond",
             "refused": "the engine refused to tokenize the prompt",
             "media": "the prompt has images, audio or video",

@@ -12,6 +12,7 @@ from kvferry.router.admission.queue import Entry
 
 # Room is kept for a tenant for this long after its last request.
 _RECENT_SECONDS = 60.0
+_MAX_RECENT_TENANTS = 32  # The same room is kept for any number of them.
 # No room is kept for a tenant that has had waiting requests for this long, because it uses all that it gets.
 _FLOOD_SECONDS = 5.0
 # Prefill beyond a tenant's share counts against it for at most this long.
@@ -93,6 +94,8 @@ class Shares:
             del self._tenants[entry.tenant]
             self._total_weight -= tenant.weight
             self._left_at[entry.tenant] = now
+            if len(self._left_at) > _MAX_RECENT_TENANTS:
+                self._left_at.popitem(last=False)
 
     def expire(self, now: float) -> None:
         """Forget the tenants whose last request is no longer recent."""
