@@ -55,7 +55,8 @@ class AdapterEngine:
     async def _serve(self, scope, receive, send):
         if scope["path"] == "/v1/models":
             cards = [{"id": name, "root": path, "parent": self.model} for name, (path, _) in self.loaded.items()]
-            status, body = 200, {"object": "list", "data": [{"id": self.model}, *cards]}
+            status = 200
+            body = {"object": "list", "data": [{"id": self.model}, *cards]}
         else:
             status, body = self._change(scope["path"], json.loads((await receive())["body"]))
         await send({"status": status if self.is_vllm else min(status, 400)})
