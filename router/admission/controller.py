@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.types import Role
 
 __all__ = ["REQUESTS_PER_DECODE", "Cause", "Controller", "Entry", "Limits", "Rejection"]
 
@@ -371,7 +372,8 @@ class Controller:
 
     def _list_prefills(self, demand: Demand) -> Iterator[Record]:
         for prefills, decodes in self._scheduler.registry.find_ready(demand.model, demand.engine):
-            yield from (record for record in (decodes if demand.aggregated else prefills) if not record.is_paused)
+            records = decodes if demand.aggregated else _prefer_prefill_duty(prefills)
+            yield from (record for record in records if not record.is_paused)
 
     def _list_decodes(self, demand: Demand) -> Iterator[Record]:
         """Yield the instances that placement would choose from: those that have a prefill instance, or else any."""
@@ -406,6 +408,7 @@ class Controller:
         self.running[entry] = now
         shares = self._shares[entry]
         shares.start(entry, has_overtaken=has_overtaken)
+        entry.has_right_of_way = self.limits.has_headroom and shares.has_right_of_way(entry.tenant, now)
         if shares.num_tenants > 1 and (prediction := self._predict(entry.demand, now)):
             num_prefills = max(1, len(set(self._list_prefills(entry.demand))))
             shares.charge_prefill(entry.tenant, prediction.plan.compute * self.num_routers / num_prefills, now)
@@ -434,6 +437,13 @@ def _prefer_within_share(heads: list[Entry], shares: Shares, num_slots: float) -
         else:
             yield entry
     yield from beyond_share
+
+
+def _prefer_prefill_duty(records: Iterable[Record]) -> Iterable[Record]:
+    """Leave out the instances whose duty is to decode, unless all have that duty. Their queues are empty but not free."""
+    if all(each.duty is Role.DECODE for each in records):
+        return records
+    return (each for each in records if each.duty is not Role.DECODE)
 
 
 def _has_prompt(demand: Demand) -> bool:

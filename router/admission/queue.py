@@ -31,6 +31,7 @@ class Entry:
         priority: A lower value is more urgent.
         num_bytes: The memory that it takes in the router.
         patience: For how many seconds it waits while its instances do no work.
+        has_right_of_way: When it was admitted, its tenant was within its share and another one had waiting requests.
     """
 
     demand: Demand
@@ -42,6 +43,7 @@ class Entry:
     priority: int = 0
     num_bytes: int = 0
     patience: float = math.inf
+    has_right_of_way: bool = False
 
 
 @dataclass(slots=True)

@@ -121,6 +121,10 @@ class Shares:
         tenant = self._tenants[name]
         return tenant.num_running >= num_slots * self._get_share(tenant)
 
+    def has_right_of_way(self, name: str, now: float) -> bool:
+        """Return whether a tenant is within its share of prefill, and only others have waiting requests."""
+        return self.num_waiting > 0 and not self._tenants[name].num_waiting and not self.exceeds_prefill(name, now)
+
     def needs_headroom(self, name: str, now: float) -> bool:
         """Return whether another tenant may send a request that should not have to wait."""
         others = (tenant for other, tenant in self._tenants.items() if other != name)

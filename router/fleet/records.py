@@ -14,6 +14,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.router.scheduling.estimates.batch import Batch
 from kvferry.router.scheduling.estimates.engines import Backlog
+from kvferry.types import Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]
 
@@ -72,6 +73,7 @@ class Record:
         num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
         rejects_key: It refuses the key in ``--engine-api-key-file``. It stays ready, because clients may send their own.
         features_off: The optional features that it runs without. They do not affect its readiness.
+        duty: The work that placement prefers to give it, if its role is ``both``.
     """
 
     instance: Instance
@@ -88,6 +90,7 @@ class Record:
     features_off: tuple[FeatureOff, ...] = ()
     num_mirrored: int = 0
     batch: Batch = field(default_factory=Batch)
+    duty: Role | None = None
 
     @property
     def is_paused(self) -> bool:

@@ -32,6 +32,7 @@ class Demand:
         sibling_prefill: The instance that has just prefilled another sample of the same request. It is used if it is available.
         is_prefill_only: The request generates nothing, and a prefill instance must serve it alone.
         prefixes: (hash, fraction of the prompt) for prefixes of increasing length, as in the routing history.
+        has_right_of_way: Its tenant is within its share, while another one has more requests than the instances can take.
     """
 
     model: str
@@ -52,6 +53,7 @@ class Demand:
     sibling_prefill: str = ""
     is_prefill_only: bool = False
     prefixes: Sequence[tuple[int, float]] = ()
+    has_right_of_way: bool = False
 
     def release_hashes(self) -> None:
         """Free the hashes of a request that is streaming, and keep their block sizes.

@@ -11,6 +11,7 @@ from operator import itemgetter
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
+from kvferry.router.scheduling.shortcut import find_shortcut
 from kvferry.router.scheduling.spreading import find_spare_decodes, find_spare_prefills
 
 __all__ = ["Joint"]
@@ -97,9 +98,16 @@ class Joint(PlacementPolicy):
         (_, min_ttft, _, fastest) = min(ranked, key=_SECOND)
         spread = self._spread(best, shortlists, candidates, forecast, now)
         best = spread or best
+        shortcut = None
+        if demand.has_right_of_way and candidates.allows_local:
+            hosts = [each for each in shortlists[1] if candidates.allows(each, each)]
+            shortcut = find_shortcut(best, hosts, forecast, now)
+        best = shortcut or best
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or not demand.stored_ratios or forecast.plan_fetch(best.plan) is None
-        if spread:
+        if shortcut:
+            reason = "The prompt is short, and another tenant keeps the prefill instances busy."
+        elif spread:
             reason = "The best option for this request alone would have left an instance underused."
         elif len(options) == 1:
             reason = "This was the only option."

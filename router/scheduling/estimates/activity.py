@@ -26,6 +26,9 @@ class Activity:
             seconds += _FADE_SECONDS * (_fade(self._busy_until, now) - _fade(self._updated_at, now))
         return seconds
 
+    def get_busy_fraction(self, now: float) -> float:
+        return self.get_busy_seconds(now) / _FADE_SECONDS
+
     def get_waited_seconds(self, now: float) -> float:
         return self._waited_seconds * _fade(self._updated_at, now)
 
