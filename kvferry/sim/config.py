@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -15,6 +16,8 @@ from kvferry.config import Common
 from kvferry.config.admission import objective_warnings
 from kvferry.sim.model.spec import RackLayout
 from kvferry.sim.presets import GPUS, MODELS
+from kvferry.sim.traces.timing import TICKS_PER_SECOND
+from kvferry.workers import hub
 
 __all__ = ["Admission", "CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
 
@@ -72,6 +75,16 @@ def _parse_parameters(text: str) -> int:
     return count
 
 
+def _parse_model(text: str) -> str | Path:
+    """Return a preset's name, a name that may be the Hub's, or else a path."""
+    with suppress(ValueError):
+        return values.parse_choice(text, MODELS)
+    name = text.strip().removeprefix("https://huggingface.co/")
+    if hub.is_name(name) and not name.endswith(".json"):
+        return name
+    return values.file_path(text)
+
+
 def _parse_slow_nic(text: str) -> tuple[str, float]:
     name, fraction = values.parse_pair(text, "prefill-0=25%")
     return name, _parse_fraction(fraction)
@@ -99,6 +112,11 @@ class SimOptions(Common):
     trace: Path | None = _workload(
         None, "Trace in Mooncake's JSON Lines format or Azure's CSV format.", metavar="FILE", default_text="generated chats"
     )
+    trace_time_unit: str = _workload(
+        "auto",
+        "Unit of a Mooncake trace's timestamps. auto recognizes Unix times, and otherwise expects milliseconds.",
+        choices=["auto", *TICKS_PER_SECOND],
+    )
     block_tokens: int = _workload(
         512, "Tokens per hash ID of the trace, and per simulated cache block.", variable="SIM_BLOCK_TOKENS", positive=True
     )
@@ -112,17 +130,29 @@ class SimOptions(Common):
     ttft_objective_tokens: int = _objective(4096, "Prompt length beyond which --ttft-objective grows in proportion.")
     tpot_objective: float = _objective(0.05, "Maximum mean time per output token of a request.", parse_duration)
 
-    model: str = _model(
-        "llama-3-70b", "Preset that the other model options override.", variable="SIM_MODEL", choices=list(MODELS), positive=False
+    model: str | Path = _model(
+        "llama-3-70b",
+        f"A config.json, its folder, a Hugging Face Hub name, or a preset ({', '.join(MODELS)}). "
+        "The other model options override it.",
+        _parse_model,
+        variable="SIM_MODEL",
+        positive=False,
     )
     parameters: int | None = _model(None, "Number of parameters, such as 70B.", _parse_parameters, metavar="N")
     active_parameters: int | None = _model(None, "Parameters per token of a mixture of experts.", _parse_parameters, metavar="N")
-    weight_bits: float = _model(16.0, "Bits per parameter.")
+    weight_bits: float | None = _model(None, "Bits per parameter.", default_text="the checkpoint's, or 16")
     layers: int | None = _model(None, "Number of layers.", variable="SIM_LAYERS")
     heads: int | None = _model(None, "Attention heads per layer.", variable="SIM_HEADS")
     kv_heads: int | None = _model(None, "KV heads per layer.", variable="SIM_KV_HEADS")
     head_dim: int | None = _model(None, "Dimension of a head.", variable="SIM_HEAD_DIM")
-    kv_bytes_per_token: int | None = _model(None, "KV size per token over all ranks. Set it for MLA or FP8 KV.", parse_size)
+    kv_cache_dtype: str = _model(
+        "auto",
+        "Data type of the KV cache, as in vLLM. auto has 16 bits.",
+        variable="SIM_KV_CACHE_DTYPE",
+        choices=["auto", "bfloat16", "float16", "fp8", "fp8_e4m3", "fp8_e5m2"],
+        positive=False,
+    )
+    kv_bytes_per_token: int | None = _model(None, "KV size per token over all ranks.", parse_size)
 
     gpu: str = _hardware("h100", "Preset that the other GPU options override.", choices=list(GPUS), positive=False)
     gpus_per_instance: int = _hardware(4, "Tensor parallel size of both pools.")
@@ -152,6 +182,10 @@ class SimOptions(Common):
         yield from objective_warnings(self.ttft_objective, self.tpot_objective)
         if self.trace:
             yield from self._ignored("with --trace", "system_tokens", "user_tokens", "output_tokens", "turns")
+        else:
+            yield from self._ignored("without --trace", "trace_time_unit")
+        if self.kv_bytes_per_token:
+            yield from self._ignored("with --kv-bytes-per-token", "kv_cache_dtype")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

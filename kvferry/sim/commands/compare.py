@@ -8,10 +8,11 @@ from itertools import product
 from statistics import fmean
 
 from kvferry.common.charts import check_plot_file
+from kvferry.sim.assumptions import list_assumptions
 from kvferry.sim.commands.output import collect, label_policy, print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.commands.plots import plot_comparison
 from kvferry.sim.config import CompareConfig, Scenario
-from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
+from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_workload
 from kvferry.sim.policies import AUTO_REMOTE, BUILT_IN, JOINT_REMOTE, REIMPLEMENTED
 from kvferry.sim.results import Summary, summarize
 from kvferry.sim.router import Simulation
@@ -34,7 +35,8 @@ def run(config: CompareConfig) -> int:
     objectives = build_objectives(config)
     policies = [build_routing(config, name, 0).policy for name in config.policies or BUILT_IN]
     results = {scenario: {name: list[Summary]() for name in policies} for scenario in config.scenarios or Scenario}
-    windows = load_windows(config, config.rounds, config.requests)
+    workload = load_workload(config, config.rounds, config.requests)
+    windows = workload.windows
     rates = {each: list[float]() for each in results}
     rows = []
     for step, (number, scenario) in enumerate(product(range(config.rounds), results), 1):
@@ -49,10 +51,10 @@ def run(config: CompareConfig) -> int:
             rows.append({**row, "reimplemented": name in REIMPLEMENTED, **asdict(rounds[-1])})
     if config.json:
         inputs = {"requests": len(windows[0]), "engine": base.engine, "objectives": objectives, "admission": config.admission}
-        print_json(**inputs, num_routers=config.routers, rows=rows)
+        print_json(**inputs, num_routers=config.routers, assumptions=list_assumptions(config, base, workload), rows=rows)
     else:
         print(f"{config.prefill}P{config.decode}D: mean ± standard deviation of {config.rounds} x {len(windows[0]):,} requests.")
-        print_assumptions(config, base, objectives)
+        print_assumptions(config, base, objectives, workload)
         print("* marks our reimplementation of another system's rule, not that system. -remote: no local prefill.")
         for scenario, by_policy in results.items():
             print(f"\n{scenario.value}: {DESCRIPTIONS[scenario]}, {fmean(rates[scenario]):.1f} requests per second")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from enum import Enum
@@ -13,8 +14,12 @@ from typing import Any
 from rich import box
 from rich.table import Table
 
+from kvferry.common.printable import escape_unprintable
 from kvferry.common.terminal import create_console
+from kvferry.common.values import format_size
+from kvferry.sim.assumptions import Assumptions, Setting, Source, list_assumptions
 from kvferry.sim.config import OfflineOptions, SimOptions
+from kvferry.sim.inputs import Workload
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
@@ -34,6 +39,10 @@ _COLUMNS = {
     "unserved": ("unserved", 1, 2),
 }
 _WITH_SPREAD = ("goodput", "ttft_mean")
+_WIDTH = 120
+_MARKS = {Source.GIVEN: "*", Source.ESTIMATED: "~"}
+_SIZES = ("kv_bytes_per_token", "gpu_memory", "gpu_bandwidth", "host_bandwidth", "store_bytes")
+_DURATIONS = ("ttft_objective", "tpot_objective", "step_time", "request_time")
 
 
 def label_policy(name: str) -> str:
@@ -53,7 +62,9 @@ def print_json(**fields: Any) -> None:
     print(json.dumps(fields, default=lambda value: value.value if isinstance(value, Enum) else asdict(value)))
 
 
-def print_assumptions(options: SimOptions, spec: ClusterSpec, objectives: Objectives) -> None:
+def print_assumptions(options: SimOptions, spec: ClusterSpec, objectives: Objectives, workload: Workload | None = None) -> None:
+    """Print every setting and rule of a run, and then a summary of the instance and the objectives."""
+    _print_settings(list_assumptions(options, spec, workload))
     if isinstance(options, OfflineOptions) and options.routers > 1:
         print(f"Routers: {options.routers}. Each request reaches one at random.")
     engine = spec.engine
@@ -66,10 +77,49 @@ def print_assumptions(options: SimOptions, spec: ClusterSpec, objectives: Object
     )
 
 
+def _print_settings(assumptions: Assumptions) -> None:
+    print("\nAssumptions (* given, ~ estimated; the others are defaults or follow from --model and --gpu):")
+    for group, settings in assumptions.settings.items():
+        flags = [_format_setting(name, setting) for name, setting in settings.items()]
+        _print_wrapped(f"  {group + ':':<14}", " ".join(flags))
+    for note in assumptions.notes:
+        _print_wrapped("  - ", note)
+    print()
+
+
+def _print_wrapped(label: str, text: str) -> None:
+    wrapper = textwrap.TextWrapper(_WIDTH, label, " " * len(label), break_long_words=False, break_on_hyphens=False)
+    print(wrapper.fill(escape_unprintable(text)))
+
+
+def _format_setting(name: str, setting: Setting) -> str:
+    value = setting.value
+    if name in _SIZES:
+        text = f"{value / 1e9:g}GB" if value and value % 10**9 == 0 else format_size(value)
+    elif name in _DURATIONS:
+        text = f"{value:g}s" if value >= 1 else f"{1e3 * value:.4g}ms"
+    elif name.endswith("parameters"):
+        text = f"{value / 1e9:.4g}B"
+    else:
+        text = _format_value(value)
+    return f"--{name.replace('_', '-')}={text}{_MARKS.get(setting.source, '')}"
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, tuple):
+        items = ["=".join(map(_format_value, item)) if isinstance(item, tuple) else _format_value(item) for item in value]
+        return ",".join(items)
+    if isinstance(value, Enum):
+        return str(value.value)
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
 def _describe_source(options: SimOptions) -> str:
     measurements = {"--prefill-rate": options.prefill_rate, "--step-time": options.step_time, "--kv-tokens": options.kv_tokens}
     missing = ", ".join(flag for flag, value in measurements.items() if value is None)
-    presets = f"Presets, where not overridden: {options.model} on {options.gpus_per_instance} x {options.gpu}."
+    presets = f"Where not overridden: {escape_unprintable(str(options.model))} on {options.gpus_per_instance} x {options.gpu}."
     return f"{presets} Estimated, not measured: {missing}." if missing else presets
 
 

@@ -8,10 +8,11 @@ from dataclasses import asdict, replace
 
 from kvferry.common.charts import check_plot_file
 from kvferry.errors import ConfigError
+from kvferry.sim.assumptions import list_assumptions
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.commands.plots import plot_plan
 from kvferry.sim.config import PlanConfig
-from kvferry.sim.inputs import build_cluster, build_routing, load_windows
+from kvferry.sim.inputs import Workload, build_cluster, build_routing, load_workload
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.results import Summary, summarize
 from kvferry.sim.router import Simulation
@@ -39,7 +40,8 @@ def run(config: PlanConfig) -> int:
         check_plot_file(config.plot)
     spec = _build_largest(config)
     routing = build_routing(config, config.placement, config.seed)
-    requests = _load_requests(config)
+    workload = _load_workload(config)
+    [requests] = workload.windows
     results = dict[tuple[int, int], Summary]()
     rate = measure_rate(requests)
 
@@ -58,10 +60,11 @@ def run(config: PlanConfig) -> int:
     if config.json:
         rows = {size: {"prefill": size[0], "decode": size[1], **asdict(results[size])} for size in sizes}
         inputs = {"requests": len(requests), "rate": rate, "engine": spec.engine, "routing": routing}
-        print_json(**inputs, best=best and rows[best], rows=list(rows.values()), warnings=warnings)
+        assumptions = list_assumptions(config, spec, workload)
+        print_json(**inputs, assumptions=assumptions, best=best and rows[best], rows=list(rows.values()), warnings=warnings)
     else:
         print(f"Workload: {len(requests):,} requests at {rate:.4g} per second, with --placement {routing.policy}.")
-        print_assumptions(config, spec, routing.objectives)
+        print_assumptions(config, spec, routing.objectives, workload)
         print_table("cluster", (("{}P{}D".format(*size), [results[size]]) for size in sizes))
         print(_conclude(config, best), *warnings, sep="\nWarning: ")
     if config.plot:
@@ -78,13 +81,16 @@ def _build_largest(config: PlanConfig) -> ClusterSpec:
     return replace(spec, rack_layout=config.rack_layout, oversubscription=config.oversubscription, slow_nics=config.slow_nic)
 
 
-def _load_requests(config: PlanConfig) -> list[Request]:
+def _load_workload(config: PlanConfig) -> Workload:
+    """Return one window of requests at the planned rate."""
     if config.trace:
-        [requests] = load_windows(config, 1, config.requests or _MAX_REQUESTS)
-        return set_rate(requests, config.rate) if config.rate else requests
-    rate = config.rate or _CHAT_RATE
-    [requests] = load_windows(config, 1, config.requests or int(max(_MIN_REQUESTS, min(rate * _CHAT_SECONDS, _MAX_REQUESTS))))
-    return set_rate(requests, rate)
+        rate = config.rate
+        max_requests = _MAX_REQUESTS
+    else:
+        rate = config.rate or _CHAT_RATE
+        max_requests = int(max(_MIN_REQUESTS, min(rate * _CHAT_SECONDS, _MAX_REQUESTS)))
+    workload = load_workload(config, 1, config.requests or max_requests)
+    return replace(workload, windows=[set_rate(workload.windows[0], rate)]) if rate else workload
 
 
 def _find_warnings(config: PlanConfig, spec: ClusterSpec, requests: Sequence[Request], best: Summary) -> Iterator[str]:

@@ -5,24 +5,29 @@ A *trace* is a recorded sequence of requests with their arrival times and length
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import logging
+from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
 
-from kvferry.errors import ConfigError
+from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.sim.traces.azure import MAX_HEADER_LINES, parse_azure
 from kvferry.sim.traces.files import read_lines
 from kvferry.sim.traces.mooncake import parse_mooncake
 from kvferry.sim.traces.request import BLOCK_TOKENS, TraceRequest
+from kvferry.sim.traces.timing import TICKS_PER_SECOND, Timing, detect_timing, state_timing
 
 __all__ = ["BLOCK_TOKENS", "TraceRequest", "load_trace", "read_trace"]
+
+log = logging.getLogger(__name__)
 
 
 def load_trace(path: Path, *, block_tokens: int | None = None, max_requests: int | None = None) -> list[TraceRequest]:
     """Read a trace from a file or pipe and return its requests in arrival order.
 
-    The format, compression (gzip, bzip2, xz) and encoding (UTF-8, UTF-16, UTF-32) are detected from the content.
+    The format, compression (gzip, bzip2, xz), encoding (UTF-8, UTF-16, UTF-32) and unit of time are detected from the content.
 
     Args:
         block_tokens: Tokens per block ID. If given, lengths are required and IDs are optional. Otherwise only the IDs are read.
@@ -32,21 +37,49 @@ def load_trace(path: Path, *, block_tokens: int | None = None, max_requests: int
         ConfigError: The file cannot be opened.
         InvalidRequestError: The content is malformed. The message names the file, the line and the cause.
     """
+    requests, timing = load_timed_trace(path, block_tokens=block_tokens, max_requests=max_requests)
+    if timing.unit != "ms":
+        log.warning("The trace's timestamps are %s.", timing.description)
+    return requests
+
+
+def load_timed_trace(
+    path: Path, *, block_tokens: int | None = None, max_requests: int | None = None, unit: str | None = None
+) -> tuple[list[TraceRequest], Timing]:
+    """Like :func:`load_trace`, but also return how the timestamps were read. ``unit`` overrides the detection of their unit."""
+    source = str(path)
     try:
-        with path.open("rb") as file, closing(read_lines(file, str(path))) as lines:
-            return sorted(islice(_parse(lines, str(path), block_tokens), max_requests), key=lambda request: request.seconds)
+        with path.open("rb") as file, closing(read_lines(file, source)) as lines:
+            head = list(islice(lines, MAX_HEADER_LINES))
+            is_csv = bool(block_tokens) and _is_csv(head)
+            all_lines = chain(head, lines)
+            parsed = parse_azure(all_lines, source) if is_csv else parse_mooncake(all_lines, source, block_tokens)
+            requests = sorted(islice(parsed, max_requests), key=lambda request: request.seconds)
     except OSError as error:
         raise ConfigError(f"the trace {path} cannot be read", why=error.strerror or str(error)) from error
+    if is_csv:
+        return requests, Timing("ms", "dates and times")
+    return _convert_times(requests, source, unit)
 
 
 def read_trace(lines: Iterable[str], source: str = "trace") -> list[TraceRequest]:
     """Parse the times and block IDs of a Mooncake trace. Raises InvalidRequestError that names ``source`` and the line."""
-    return list(parse_mooncake(lines, source, None))
+    requests, _ = _convert_times(list(parse_mooncake(lines, source, None)), source, None)
+    return requests
 
 
-def _parse(lines: Iterator[str], source: str, block_tokens: int | None) -> Iterator[TraceRequest]:
-    head = list(islice(lines, MAX_HEADER_LINES))
+def _is_csv(head: Iterable[str]) -> bool:
     initials = {line.lstrip("\ufeff").strip()[:1] for line in head} - {""}
-    if block_tokens and initials and initials.isdisjoint("{["):
-        return parse_azure(chain(head, lines), source)
-    return parse_mooncake(chain(head, lines), source, block_tokens)
+    return bool(initials) and initials.isdisjoint("{[")
+
+
+def _convert_times(requests: list[TraceRequest], source: str, unit: str | None) -> tuple[list[TraceRequest], Timing]:
+    """Correct the times of requests whose timestamps were parsed as milliseconds."""
+    assumed_ticks = TICKS_PER_SECOND["ms"]
+    try:
+        timing = state_timing(unit) if unit else detect_timing(sorted(each.seconds * assumed_ticks for each in requests))
+    except ValueError as error:
+        hint = "Write all timestamps in one unit."
+        raise InvalidRequestError(f"{source} mixes units of time", why=str(error), hint=hint) from error
+    scale = assumed_ticks / TICKS_PER_SECOND[timing.unit]
+    return [replace(each, seconds=each.seconds * scale) for each in requests], timing

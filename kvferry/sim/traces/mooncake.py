@@ -79,7 +79,7 @@ def _parse_timestamp(value: object) -> float:
         with suppress(ValueError, OverflowError):
             if math.isfinite(milliseconds := float(value)):
                 return milliseconds / 1000
-    raise ValueError(f"timestamp must be a finite number of milliseconds, got {describe(value)}")
+    raise ValueError(f"timestamp must be a finite number, such as of milliseconds, got {describe(value)}")
 
 
 def _parse_keys(value: object) -> tuple[BlockKey, ...]:

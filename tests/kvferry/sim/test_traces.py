@@ -1,8 +1,12 @@
 """Reading traces with their lengths. tests/kvferry/bench/test_traces.py covers encodings and compression."""
 
+import json
+
 import pytest
 
 from kvferry.errors import InvalidRequestError
+from kvferry.sim.config import PlanConfig
+from kvferry.sim.inputs import load_windows
 from kvferry.sim.traces import load_trace
 from kvferry.sim.workload import convert_trace
 
@@ -68,3 +72,41 @@ def test_trace_reading_stops_at_the_request_limit(read):
 def test_error_for_a_malformed_trace_names_the_line_and_the_cause(text, message, read):
     with pytest.raises(InvalidRequestError, match=message):
         read(text)
+
+
+def write_times(timestamps):
+    return "\n".join(json.dumps({"timestamp": each, "input_length": 9, "output_length": 9}) for each in timestamps)
+
+
+@pytest.mark.parametrize(
+    ("start", "step", "unit"),
+    [
+        (0, 250, "ms"),
+        (0.5, 250, "ms"),
+        (3, 0.25, "s"),
+        (1_750_000_000, 0.25, "s"),
+        (1_750_000_000 * 10**3, 250, "ms"),
+        (1_750_000_000 * 10**6, 250 * 10**3, "us"),
+        (1_750_000_000 * 10**9, 250 * 10**6, "ns"),
+    ],
+)
+def test_unit_of_the_timestamps_is_detected(start, step, unit, read, caplog):
+    requests = read(write_times(start + step * n for n in range(40)))
+    assert [each.seconds for each in requests] == pytest.approx([0.25 * n for n in range(40)], abs=1e-5)
+    assert ("timestamps are" in caplog.text) == (unit != "ms")
+
+
+@pytest.mark.parametrize(("step", "unit", "seconds"), [(1, "s", 1), (0.25, "ms", 0.00025), (250_000, "us", 0.25)])
+def test_doubtful_unit_causes_a_warning_until_it_is_given(step, unit, seconds, tmp_path, caplog):
+    path = tmp_path / "trace"
+    path.write_text(write_times(step * n for n in range(40)))
+    [requests] = load_windows(PlanConfig(trace=path, trace_time_unit=unit), 1, 40)
+    assert requests[1].seconds == pytest.approx(seconds)
+    assert not caplog.text
+    load_windows(PlanConfig(trace=path), 1, 40)
+    assert "Set --trace-time-unit" in caplog.text
+
+
+def test_trace_that_mixes_units_is_refused(read):
+    with pytest.raises(InvalidRequestError, match="1750000000 is a Unix time in seconds, but 1750000001000 is not"):
+        read(write_times([1_750_000_000, 1_750_000_001_000]))

@@ -21,8 +21,9 @@ from kvferry.bench.router.live.replay import replay
 from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import directory_of, run_directory
+from kvferry.sim.assumptions import list_assumptions
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
-from kvferry.sim.inputs import build_cluster, build_objectives, load_windows
+from kvferry.sim.inputs import build_cluster, build_objectives, load_workload
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.results import Outcome, Summary, summarize
 from kvferry.sim.router import Simulation
@@ -60,7 +61,8 @@ def run(config: LiveConfig) -> int:
     objectives = build_objectives(config)
     rows = []
     base = build_cluster(config, config.prefill, config.decode, store_bytes=0)
-    spec, requests = apply_scenario(config.scenario, base, load_windows(config, 1, config.requests)[0])
+    loaded = load_workload(config, 1, config.requests)
+    spec, requests = apply_scenario(config.scenario, base, loaded.windows[0])
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each request takes up to three connections.
     for contender, (measured, lag) in zip(contenders, _measure_all(contenders, spec, requests), strict=True):
@@ -70,11 +72,14 @@ def run(config: LiveConfig) -> int:
         error = simulated.ttft_p50 / live.ttft_p50 - 1 if simulated and simulated.ttft_p50 and live.ttft_p50 else None
         rows.append(_Row(contender.name, live, simulated, error, lag))
     if config.json:
-        print_json(scenario=config.scenario, requests=len(requests), rate=measure_rate(requests), rows=rows)
+        assumptions = list_assumptions(config, spec, loaded)
+        print_json(
+            scenario=config.scenario, requests=len(requests), rate=measure_rate(requests), assumptions=assumptions, rows=rows
+        )
         return 0
     workload = f"{len(requests):,} requests at {measure_rate(requests):.1f} per second"
     print(f"{config.prefill}P{config.decode}D, {DESCRIPTIONS[config.scenario]}: {workload}.")
-    print_assumptions(config, spec, objectives)
+    print_assumptions(config, spec, objectives, loaded)
     print_table("router", _list_lines(rows))
     lag = max(row.timer_lag_p99 for row in rows)
     print(f"The mock engines run the simulator's hardware model. Their timers were up to {1e3 * lag:.0f} ms late at p99.")

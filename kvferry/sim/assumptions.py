@@ -1,0 +1,145 @@
+"""Lists what a simulation assumes: each option's effective value with its origin, and the rules that no option changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, fields
+from enum import Enum
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from kvferry.sim.config import SimOptions
+from kvferry.sim.estimate import RATE_TOKENS, USABLE_MEMORY, find_expert_batch, find_weight_tflops, resolve_gpu, resolve_shape
+from kvferry.sim.inputs import Workload
+from kvferry.sim.model.spec import ClusterSpec
+from kvferry.sim.presets import MODELS
+from kvferry.sim.shapes.shape import Shape
+
+_IRRELEVANT_GROUPS = ("general", "output")
+_CHAT_OPTIONS = ("system_tokens", "user_tokens", "output_tokens", "turns")
+
+
+class Source(Enum):
+    """Where a value comes from."""
+
+    GIVEN = "given"
+    """An option that differs from its default."""
+    DEFAULT = "default"
+    PRESET = "preset"
+    CONFIG = "config.json"
+    ESTIMATED = "estimated"
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """An option's effective value, in bytes or seconds where it is a size or a time."""
+
+    value: Any
+    source: Source
+
+
+@dataclass(frozen=True, slots=True)
+class Assumptions:
+    """The ``settings`` by option group and field name, and ``notes`` in full sentences."""
+
+    settings: dict[str, dict[str, Setting]]
+    notes: list[str]
+
+
+def list_assumptions(options: SimOptions, spec: ClusterSpec, workload: Workload | None = None) -> Assumptions:
+    """Describe a run. The settings follow the fields of ``options``, so a new option is listed without a change here."""
+    shape = resolve_shape(options)
+    derived = _derive_settings(options, shape, spec)
+    unused = _CHAT_OPTIONS if options.trace else ("trace_time_unit",)
+    settings: dict[str, dict[str, Setting]] = {}
+    for field in fields(options):
+        group = field.metadata["group"]
+        value = getattr(options, field.name)
+        if group in _IRRELEVANT_GROUPS or field.name in unused:
+            continue
+        if value in (None, (), ""):
+            setting = derived.get(field.name)
+        else:
+            source = Source.DEFAULT if value == field.default else Source.GIVEN
+            setting = Setting(str(value) if isinstance(value, Path) else value, source)
+        if setting:
+            settings.setdefault(group, {})[field.name] = setting
+    notes = list(_describe_workload(workload)) if workload else []
+    notes += _describe_model(options, shape)
+    notes += _describe_cluster(options, spec)
+    return Assumptions(settings, notes)
+
+
+def _derive_settings(options: SimOptions, shape: Shape, spec: ClusterSpec) -> dict[str, Setting]:
+    """Return the values that apply where an option is unset."""
+    gpu = resolve_gpu(options)
+    engine = spec.engine
+    origin = Source.PRESET if options.model in MODELS else Source.CONFIG
+    return {
+        "parameters": Setting(shape.parameters, origin),
+        "active_parameters": Setting(shape.active_parameters or shape.parameters, origin),
+        "weight_bits": Setting(shape.weight_bits, origin),
+        "layers": Setting(shape.layers, origin),
+        "heads": Setting(shape.heads, origin),
+        "kv_heads": Setting(shape.kv_heads, origin),
+        "head_dim": Setting(shape.head_dim, origin),
+        "kv_bytes_per_token": Setting(engine.kv_bytes_per_token, origin),
+        "gpu_tflops": Setting(find_weight_tflops(shape, gpu), Source.PRESET),
+        "gpu_memory": Setting(int(gpu.memory), Source.PRESET),
+        "gpu_bandwidth": Setting(int(gpu.bandwidth), Source.PRESET),
+        "prefill_rate": Setting(round(RATE_TOKENS / engine.time_prefill(0, RATE_TOKENS)), Source.ESTIMATED),
+        "step_time": Setting(engine.step_seconds, Source.ESTIMATED),
+        "kv_tokens": Setting(engine.kv_tokens, Source.ESTIMATED),
+    }
+
+
+def _describe_workload(workload: Workload) -> Iterator[str]:
+    requests = [request for window in workload.windows for request in window]
+    prompts = [request.num_prompt_tokens for request in requests]
+    outputs = [request.num_output_tokens for request in requests]
+    yield (
+        f"The {len(requests):,} requests have prompts of {fmean(prompts):,.0f} tokens on average (at most {max(prompts):,}), "
+        f"and outputs of {fmean(outputs):,.0f} (at most {max(outputs):,}). The first fifth of a run is a warm-up."
+    )
+    if workload.timing:
+        yield f"The trace's timestamps are {workload.timing.description}."
+    else:
+        yield "The requests are generated chats, with Poisson arrivals and log-normal lengths."
+    if not any(request.keys for request in requests):
+        yield "The requests share no prefixes, so caches and stores gain nothing."
+
+
+def _describe_model(options: SimOptions, shape: Shape) -> Iterator[str]:
+    if experts := shape.experts:
+        batch = find_expert_batch(options)
+        yield (
+            f"A token uses {experts.num_per_token} of {experts.num_experts} routed experts. Every step reads those that "
+            f"{batch} tokens pick at random, and so {experts.estimate_read_share(batch):.0%} of the weights. "
+            "A smaller batch is faster than simulated."
+        )
+        if options.step_time:
+            yield "The experts that this batch reads beyond those of a lone request are added to --step-time."
+    elif shape.active_parameters:
+        yield "Every step reads all weights, as with a large batch."
+    if shape.latent:
+        yield (
+            f"MLA caches {shape.latent.rank + shape.latent.rope_dim} elements per token and layer. Each tensor-parallel rank "
+            "holds and receives its own copy, and a store keeps one. Data-parallel attention is not simulated."
+        )
+    if shape.is_fp8 and not options.gpu_tflops:
+        gpu = resolve_gpu(options)
+        if gpu.fp8_tflops:
+            yield f"--gpu-tflops is the FP8 peak. Attention runs at the 16-bit peak of {gpu.tflops:g} TFLOP/s."
+        else:
+            yield f"The {options.gpu} has no FP8 units, so FP8 weights save memory but no compute."
+    yield from shape.notes
+
+
+def _describe_cluster(options: SimOptions, spec: ClusterSpec) -> Iterator[str]:
+    if not options.kv_tokens:
+        bits = 8 if options.kv_cache_dtype.startswith("fp8") else 16
+        precision = "" if options.kv_bytes_per_token else f"{bits}-bit "
+        yield f"The weights and the {precision}KV cache share {USABLE_MEMORY:.0%} of the GPU memory."
+    yield "Tensor parallelism scales perfectly, apart from the two efficiencies."
+    yield f"A store holds {spec.store_tokens:,} tokens." if spec.store_tokens else "The instances have no store."

@@ -1,0 +1,79 @@
+"""The sizes of a model that determine its speed and its memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+REFERENCE_CONTEXT = 8192
+"""The simulator's costs are linear in the context, so a sliding window is charged what it costs at this context length."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Experts:
+    """The routed experts of a layer. ``weight_share`` is the fraction of the model's bytes that those of all layers take."""
+
+    num_experts: int
+    num_per_token: int
+    weight_share: float
+
+    def estimate_read_share(self, num_tokens: int) -> float:
+        """Return the fraction of the model's bytes that a step reads, if its tokens pick experts uniformly and independently."""
+        unused = (1 - self.num_per_token / self.num_experts) ** num_tokens
+        return 1 - self.weight_share * unused
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Latent:
+    """Multi-head latent attention (MLA). A layer caches ``rank + rope_dim`` elements per token, which all heads share."""
+
+    rank: int
+    rope_dim: int
+    value_dim: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Shape:
+    """A decoder-only language model. The fields up to ``head_dim`` have the names of the options that override them.
+
+    Attributes:
+        active_parameters: Parameters per token, or None if each token uses all.
+        weight_bits: Mean bits per parameter, or None if the quantization is unknown.
+        head_dim: Dimension of a head's queries and keys.
+        is_fp8: Both weights and activations are FP8, so a GPU with FP8 units multiplies them faster.
+        kv_share: The KV of all layers, relative to full attention in each.
+        attention_share: The attention FLOPs of a prefill, relative to full attention in each layer.
+        notes: Sentences that state what was assumed or left out.
+    """
+
+    parameters: int
+    active_parameters: int | None = None
+    weight_bits: float | None = 16.0
+    layers: int
+    heads: int
+    kv_heads: int
+    head_dim: int
+    is_fp8: bool = False
+    experts: Experts | None = None
+    latent: Latent | None = None
+    kv_share: float = 1.0
+    attention_share: float = 1.0
+    notes: tuple[str, ...] = ()
+
+    def count_kv_elements(self, num_gpus: int) -> float:
+        """Return the cached elements per token over all ranks. Each rank has the whole latent, or at least one KV head."""
+        if self.latent:
+            per_layer = num_gpus * (self.latent.rank + self.latent.rope_dim)
+        else:
+            per_layer = 2 * max(self.kv_heads, num_gpus) * self.head_dim
+        return self.layers * self.kv_share * per_layer
+
+    def count_prefill_flops(self) -> float:
+        """Return the attention FLOPs per pair of a prefilled token and a token before it."""
+        value_dim = self.latent.value_dim if self.latent else self.head_dim
+        return 2 * self.layers * self.attention_share * self.heads * (self.head_dim + value_dim)
+
+    def count_latent_flops(self) -> float:
+        """Return the FLOPs per context token of a decode step with MLA, whose heads each attend to the whole latent."""
+        if not self.latent:
+            return 0.0
+        return 2 * self.layers * self.kv_share * self.heads * (2 * self.latent.rank + self.latent.rope_dim)
