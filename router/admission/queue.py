@@ -124,7 +124,10 @@ class TenantQueue:
                 each.served = max(each.served, flow.served)
             flow.served += entry.cost / flow.weight
             self._idle = {tenant: served for tenant, served in self._idle.items() if served > self._virtual_time}
-        flow.entries.remove(entry)
+        if flow.entries[-1] is entry:  # A flood sheds its last request, which a search would reach last.
+            flow.entries.pop()
+        else:
+            flow.entries.remove(entry)
         self._count(entry, -1)
         if not flow.entries:
             del self._flows[entry.tenant]

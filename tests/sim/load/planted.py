@@ -13,6 +13,7 @@ PLANTED = {}
 LIKELY_LOADS = {}
 """The load whose seeds a search for each bug tries first."""
 _CONTROLLER = "admission.controller.Controller"
+_CAPACITY = "admission.capacity.Capacity"
 
 
 def plant(name):
@@ -68,17 +69,17 @@ def weights_are_ignored(original, gate, options):
     original(gate, replace(options, tenant_weight=()))
 
 
-@_replaces(f"{_CONTROLLER}._can_decode", "late tenant", "long_streams")
+@_replaces(f"{_CAPACITY}._can_decode", "late tenant", "long_streams")
 def requests_queue_at_a_full_decode_batch(*_):
     return True
 
 
-@_replaces(f"{_CONTROLLER}._can_prefill", "late tenant", "backlog")
+@_replaces(f"{_CAPACITY}._can_prefill", "late tenant", "backlog")
 def requests_queue_at_a_busy_prefill_instance(*_):
     return True
 
 
-@_replaces("admission.controller.exceeds_slow_start", "late tenant", "backlog")
+@_replaces("admission.capacity.exceeds_slow_start", "late tenant", "backlog")
 def new_router_trusts_its_first_predictions(*_):
     return False
 

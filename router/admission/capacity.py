@@ -1,0 +1,125 @@
+"""Decides whether a model's instances can take another request now. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from kvferry.router.admission.lanes import Lane
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.queue import Entry
+from kvferry.router.admission.room import exceeds_slow_start, has_decode_room, has_prefill_room
+from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.records import Record
+from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.forecast import Prediction
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.types import Role
+
+_STARVATION_SECONDS = 2.0
+# A busy instance can miss a health check. Its batch counts for this long after its last work, so that the queue stays in place.
+_UNREADY_SECONDS = 30.0
+
+
+class Headroom(NamedTuple):
+    """On which instances a request must leave room for other tenants."""
+
+    prefill: bool = False
+    decode: bool = False
+
+
+class Capacity:
+    """The instances as admission sees them.
+
+    Attributes:
+        refused: The running requests that have found a KV pool full, and since when.
+    """
+
+    def __init__(self, scheduler: Scheduler, limits: Limits) -> None:
+        self.limits = limits
+        self.num_routers = 1
+        self.refused: dict[Entry, float] = {}
+        self._scheduler = scheduler
+
+    def must_wait(self, demand: Demand, headroom: Headroom, now: float) -> bool:
+        if not has_prompt(demand):
+            return False
+        if self.exceeds_tpot(demand, now) or (self.refused and self._would_starve_another(demand, now)):
+            return True
+        if not self.limits.max_backlog:
+            return False
+        return not (self._can_decode(demand, headroom, now) and self._can_prefill(demand, headroom, now))
+
+    def _can_decode(self, demand: Demand, headroom: Headroom, now: float) -> bool:
+        """Return whether a decode instance has room. Without any, placement waits for one or names what is missing."""
+        num_prefills = len(self._scheduler.registry.list_ready(demand.model, demand.engine, side=0))
+
+        def has_room(record: Record) -> bool:
+            profile = self._scheduler.get_profile(record.instance)
+            return has_decode_room(record, profile, self.num_routers, num_prefills=num_prefills, leaves_headroom=headroom.decode)
+
+        if next(self.list_decodes(demand), None):
+            return any(map(has_room, self.list_decodes(demand)))
+        unready = self._scheduler.registry.find_standalone(demand.model, demand.engine)
+        recent = [each for each in unready if now - each.batch.worked_at < _UNREADY_SECONDS]
+        return not recent or any(map(has_room, recent))
+
+    def _can_prefill(self, demand: Demand, headroom: Headroom, now: float) -> bool:
+        def has_room(record: Record) -> bool:
+            profile = self._scheduler.get_profile(record.instance)
+            if self.limits.has_headroom and exceeds_slow_start(record, profile):
+                return False
+            max_seconds = self.limits.backlog_seconds
+            return has_prefill_room(record, profile, max_seconds, self.num_routers, now, leaves_headroom=headroom.prefill)
+
+        if any(map(has_room, self.list_prefills(demand))):
+            return True
+        best = self.predict(demand, now)  # No prefill instance has room, but a decode instance may prefill locally.
+        return best is None or has_room(best.plan.record)
+
+    def exceeds_tpot(self, demand: Demand, now: float) -> bool:
+        best = self.predict(demand, now) if self.limits.tpot_objective else None
+        if best is None or not best.decode.load or not self._scheduler.get_profile(best.decode.instance).step.num_samples:
+            return False
+        return best.tpot > self.limits.tpot_objective
+
+    def _would_starve_another(self, demand: Demand, now: float) -> bool:
+        starved = (entry.demand for entry, since in self.refused.items() if now - since >= _STARVATION_SECONDS)
+        return any(other.model == demand.model and other.num_tokens > demand.num_tokens for other in starved)
+
+    def predict(self, demand: Demand, now: float) -> Prediction | None:
+        return self._scheduler.estimate(demand, now) if has_prompt(demand) else None
+
+    def list_prefills(self, demand: Demand) -> Iterator[Record]:
+        for prefills, decodes in self._scheduler.registry.find_ready(demand.model, demand.engine):
+            records = decodes if demand.aggregated else _prefer_prefill_duty(prefills)
+            yield from (record for record in records if not record.is_paused)
+
+    def list_decodes(self, demand: Demand) -> Iterator[Record]:
+        """Yield the instances that placement would choose from: those that have a prefill instance, or else any."""
+        registry = self._scheduler.registry
+        groups = [decodes for _, decodes in registry.find_ready(demand.model, demand.engine)]
+        for group in groups or [registry.find_standalone(demand.model, demand.engine)]:
+            yield from (record for record in group if record.is_ready and not record.is_paused)
+
+    def find_lane(self, demand: Demand) -> Lane:
+        registry = self._scheduler.registry
+        ready = next(registry.find_ready(demand.model, demand.engine), None)
+        record = next(iter(ready[1] if ready else registry.find_standalone(demand.model, demand.engine)), None)
+        return Lane(demand.engine, record.instance.models[0] if record else ANY_MODEL, demand.aggregated)
+
+    def count_prefills(self, demand: Demand) -> int:
+        """Return the number of instances that share a request's prefill load, which is at least 1."""
+        return max(1, len(set(self.list_prefills(demand))))
+
+
+def _prefer_prefill_duty(records: Iterable[Record]) -> Iterable[Record]:
+    """Leave out the instances whose duty is to decode, unless all have that duty. Their queues are empty but not free."""
+    if all(each.duty is Role.DECODE for each in records):
+        return records
+    return (each for each in records if each.duty is not Role.DECODE)
+
+
+def has_prompt(demand: Demand) -> bool:
+    """Return whether a request needs prefill, unlike one that tokenizes text or reads a stored response."""
+    return bool(demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes)
