@@ -110,6 +110,10 @@ class Controller:
             return self._reject_waiting(excess, Cause.BYTES, now)
         return None
 
+    def lacks_memory(self, num_bytes: int) -> bool:
+        """Return whether a new request of this size would be shed, or else displace another."""
+        return shedding.lacks_memory(self._lanes, self.max_bytes, num_bytes)
+
     def predict_shedding(self, entry: Entry) -> Rejection | None:
         """Return the rejection of a request that is not yet submitted, if it would be the next one to be shed for memory."""
         excess = shedding.find_excess_bytes(self._lanes, self.max_bytes, entry.num_bytes)

@@ -84,6 +84,11 @@ class Gate:
             return None
         return self.reject(Cause.FULL, controller.predict_slot_seconds(len(controller.waiting) + 1))
 
+    def reject_if_excess(self, entry: Entry) -> tuple[OverloadedError, int] | None:
+        """Return an error and its Retry-After if a request that has not yet entered would be the next one shed for memory."""
+        rejection = self.controller.predict_shedding(entry)
+        return self.reject(rejection.cause, rejection.retry_seconds) if rejection else None
+
     def reject(self, cause: Cause, retry_seconds: float = 1.0) -> tuple[OverloadedError, int]:
         """Count a rejection, and return its error and its Retry-After."""
         self._metrics.counter("rejected_requests").labels(cause.value).inc()

@@ -32,6 +32,7 @@ class Lanes:
         self.running: dict[Entry, float] = {}
         self.models: dict[tuple[str, str], Shares] = {}
         self.shares: dict[Entry, Shares] = {}
+        self.num_waiting_bytes = 0
 
     def add(self, entry: Entry, lane: Lane, weight: float, now: float) -> None:
         """Count a new request. Then :meth:`enqueue` or :meth:`start` it."""
@@ -44,6 +45,7 @@ class Lanes:
             self.queues[lane] = TenantQueue(weights)
         self.queues[lane].add(entry)
         self.waiting[entry] = lane
+        self.num_waiting_bytes += entry.num_bytes
 
     def start(self, entry: Entry, now: float, *, has_overtaken: bool) -> None:
         if entry in self.waiting:
@@ -77,6 +79,7 @@ class Lanes:
 
     def _dequeue(self, entry: Entry, *, is_served: bool) -> None:
         lane = self.waiting.pop(entry)
+        self.num_waiting_bytes -= entry.num_bytes
         self.queues[lane].remove(entry, is_served=is_served)
         if not self.queues[lane]:
             del self.queues[lane]

@@ -38,6 +38,7 @@ class Permit:
         priority: A lower value is more urgent.
         admitted_at: When it was admitted. That is minus infinity at first, and infinity while it waits.
         retry_after: Seconds for the Retry-After header, once the request has been rejected.
+        excess: The request as admission saw it, if :meth:`check_room` has rejected it.
         lookahead: Work that the next :meth:`acquire` starts if the request has to wait.
     """
 
@@ -47,6 +48,7 @@ class Permit:
         self.num_body_bytes = 0
         self.admitted_at = -math.inf
         self.retry_after: int | None = None
+        self.excess: Entry | None = None
         self.lookahead: Lookahead | None = None
         self._gate = gate
         self._now = now
@@ -55,9 +57,12 @@ class Permit:
 
     def check_room(self, model: str) -> None:
         """Raise OverloadedError if the queue has no memory for the request. This spares hashing and looking up its prompt."""
-        controller = self._gate.controller
-        if controller.waiting and (rejection := controller.predict_shedding(self._create_entry(Demand(model)))):
-            error, self.retry_after = self._gate.reject(rejection.cause, rejection.retry_seconds)
+        if not self._gate.controller.waiting:
+            return
+        entry = self._create_entry(Demand(model))
+        if rejection := self._gate.reject_if_excess(entry):
+            self.excess = entry
+            error, self.retry_after = rejection
             raise error
 
     async def acquire(self, demand: Demand, seconds_left: float, patience: float = math.inf) -> Demand:

@@ -10,6 +10,8 @@ from kvferry.router.admission.queue import Entry, TenantQueue
 # Waiting requests leave the rest of the router's memory and descriptors free. Only its body says whose a request is, so it must
 # be read before it can displace another tenant's.
 _MAX_FILL = 7 / 8
+# Waiting requests may always fill this much of the memory. Otherwise a tenant's running ones could leave the others no queue.
+_MIN_WAITING_FILL = 1 / 16
 
 
 def find_excess_request(lanes: Lanes, queues: list[TenantQueue]) -> Entry:
@@ -25,10 +27,16 @@ def find_excess_connection(lanes: Lanes, max_open: float) -> Entry | None:
     return find_excess_request(lanes, [max(lanes.queues.values(), key=len)])
 
 
+def lacks_memory(lanes: Lanes, max_bytes: float, num_new_bytes: int) -> bool:
+    """Return whether a waiting request would have to go if the open ones took ``num_new_bytes`` more."""
+    if not lanes.waiting or lanes.num_waiting_bytes + num_new_bytes <= _MIN_WAITING_FILL * max_bytes:
+        return False
+    return num_new_bytes + sum(each.num_bytes for each in lanes.models.values()) > _MAX_FILL * max_bytes
+
+
 def find_excess_bytes(lanes: Lanes, max_bytes: float, num_new_bytes: int = 0) -> Entry | None:
     """Return the last waiting request of the model and tenant that hold the most memory, if memory runs short."""
-    num_bytes = num_new_bytes + sum(each.num_bytes for each in lanes.models.values())
-    if not lanes.waiting or num_bytes <= _MAX_FILL * max_bytes:
+    if not lacks_memory(lanes, max_bytes, num_new_bytes):
         return None
     largest = max((each for each in lanes.models.values() if each.num_waiting), key=lambda each: each.num_bytes)
     tenant = largest.find_largest()

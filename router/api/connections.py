@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 _MAX_HEADER_BYTES = 64 << 10
 _BACKLOG = 65535  # The kernel caps it at net.core.somaxconn. Beyond it, the connections of a burst are delayed or reset.
 # Each new connection may buffer a whole read before its request is counted, so a burst is accepted in portions.
-_MAX_ACCEPTED_AT_ONCE = 128
+# Their partial bodies must also fit into the memory that the queue leaves free, or any tenant's request may be refused.
+_MAX_ACCEPTED_AT_ONCE = 32
 _PAUSE_SECONDS = 0.02
 _WARNING_SECONDS = 60.0
 # At the connection limit, the router closes idle connections: at most this many at once, and only after this idle time.

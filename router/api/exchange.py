@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+import re
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
 
@@ -25,6 +26,7 @@ from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
     NoWorkersError,
+    OverloadedError,
     PermissionDeniedError,
     Reason,
     Stage,
@@ -38,6 +40,7 @@ from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
 from kvferry.router.api.delivery import Delivery
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
 from kvferry.router.api.failures import Failure, skim_model
+from kvferry.router.api.floods import Floods, Refusal, identify
 from kvferry.router.api.folds import Folds
 from kvferry.router.api.labels import Account
 from kvferry.router.api.sse import DONE
@@ -60,6 +63,7 @@ _PING_SECONDS = 30.0
 _SMALL_BODY_BYTES = 64 << 10
 _SPARE_BYTES = 64 << 20
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8"}
+_LOGGABLE_ID = re.compile(r"[!-~]{1,128}")
 _ADMISSION = Where(stage=Stage.ADMISSION)
 
 
@@ -97,6 +101,7 @@ class Admission:
         self.idle_countdowns = Countdowns(self.idle_seconds)  # They time requests out until a ``Run`` takes that over.
         self.keep_alive_seconds = config.sse_keep_alive
         self.accounting = Accounting(config, cluster)
+        self.floods = Floods()
         cluster.gate.configure(config)
         cluster.gate.is_patient = config.idle_timeout is None and config.request_timeout is None
         cluster.gate.controller.max_bytes = config.max_inflight_bytes
@@ -196,9 +201,17 @@ class Exchange:
         """Combine the API key, the namespace header and the body's fields."""
         names = self.request.headers.getall(NAMESPACE_HEADER, ())
         tenant = self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
+        self._set_tenant(tenant)
+        return tenant
+
+    def _set_tenant(self, tenant: Tenant) -> None:
         self.tenant = (tenant.name or tenant.salt).encode(errors="replace").decode()
         self.parsed_tenant = tenant
-        return tenant
+
+    def adopt_request_id(self) -> None:
+        """Use the client's ``x-request-id`` if it is safe to log."""
+        if _LOGGABLE_ID.fullmatch(given := self.headers.get("x-request-id", "")):
+            self.id = given
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
@@ -234,7 +247,7 @@ class Exchange:
             async with self._timeout:
                 self._admission.idle_countdowns.start(self._expire)
                 try:
-                    await self._endpoint.handle(self, await self._read_body())
+                    await self._handle(await self._read_body())
                 finally:
                     self._admission.idle_countdowns.cancel(self._expire)
         except web.HTTPRequestEntityTooLarge:
@@ -257,6 +270,38 @@ class Exchange:
         except Exception as error:
             log.exception("internal error in a request: %s", shown(request=self.id))
             await self.fail(InternalError("the request failed", why=type(error).__name__, hint="Please report this."))
+
+    async def _handle(self, body: bytes) -> None:
+        """Run the endpoint, unless the request belongs to a flood for which the queue has no memory."""
+        admission = self._admission
+        identity = None
+        if admission.cluster.gate.controller.lacks_memory(OVERHEAD_BYTES + len(body)):
+            identity = identify(self._endpoint.path, self.principal, self.request.headers, body)
+        if identity is not None and (rejection := self._repeat_refusal(identity)):
+            await self.fail(*rejection)
+            return
+        try:
+            await self._endpoint.handle(self, body)
+        except OverloadedError:
+            excess = self.run.permit.excess if self.run else None
+            if identity is not None and excess and self.parsed_tenant:
+                refusal = Refusal(excess, self.parsed_tenant, dict(self.log_fields), admission.cluster.clock.now())
+                admission.floods.add(identity, refusal)
+            raise
+
+    def _repeat_refusal(self, identity: Hashable) -> tuple[OverloadedError, int] | None:
+        """Return an error and its Retry-After if an equivalent request was just refused, and admission would refuse this too."""
+        earlier = self._admission.floods.find(identity, self._admission.cluster.clock.now())
+        if earlier is None:
+            return None
+        entry = replace(earlier.entry, num_bytes=OVERHEAD_BYTES + self.num_body_bytes)
+        rejection = self._admission.cluster.gate.reject_if_excess(entry)
+        if rejection:
+            self.adopt_request_id()
+            self._set_tenant(earlier.tenant)
+            self.log_fields |= earlier.log_fields
+            self._unparsed = b""
+        return rejection
 
     def respond(self, response: web.Response, outcome: str = "ok") -> None:
         """Set a complete response, which aiohttp sends when the handler returns."""
@@ -354,7 +399,8 @@ class Exchange:
         body = self._unparsed = bytearray()
         while (size := max(len(body), self.request.content_length or 0)) <= limit:
             self._check_room(size)
-            if not (part := await self.request.content.readany()):
+            part, ends_chunk = await self.request.content.readchunk()  # readany() would join the parts, which is another copy.
+            if not (part or ends_chunk):
                 return cast("bytes", body)
             body += part
             # Only what has arrived counts, so that announcing a length reserves nothing.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from functools import lru_cache
 from typing import NamedTuple
 
 from aiohttp import StreamReader, web
@@ -16,6 +17,7 @@ from kvferry.router.api.errors import HTTP
 
 _MAX_MESSAGE_CHARS = 500
 _MAX_ERROR_BYTES = 4096
+_MAX_CACHED_MESSAGES = 16
 _MAX_SKIMMED_BYTES = 1 << 20
 _SKIM_SECONDS = 0.05
 _MAX_FIELD_BYTES = 160
@@ -46,7 +48,7 @@ def describe_failure(response: web.StreamResponse, error: KvferryError | None) -
     """Describe the router's ``error``, or else the error in ``response``, which may be an engine's."""
     status = HTTP[error.reason].status if error and response.status < 400 else response.status
     if error:
-        return Failure(status, _sanitize(str(error)), getattr(error, "limit", ""))
+        return Failure(status, _sanitize(str(error)[:_MAX_MESSAGE_CHARS]), getattr(error, "limit", ""))
     body = response.body if isinstance(response, web.Response) else None
     message = _read_message(body) if isinstance(body, bytes) else ""
     return Failure(status, message or response.reason)
@@ -88,6 +90,7 @@ def _read_message(body: bytes) -> str:
     return ""
 
 
+@lru_cache(_MAX_CACHED_MESSAGES)  # All requests of a flood fail with the same message.
 def _sanitize(message: str) -> str:
     message = _QUOTED_INPUT.sub("…", message[:_MAX_MESSAGE_CHARS])
     return redact_headers(redact(message)).encode(errors="replace").decode()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import os
 import re
 import socket
 import time
@@ -96,6 +97,17 @@ async def test_queue_that_fills_the_memory_does_not_lock_out_large_requests_of_o
         assert await router.counted('rejected_requests_total{why="bytes"}') == statuses.count(429) >= 6
 
 
+def build_request(**fields):
+    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": LONG_PROMPT}], **fields}).encode()
+    head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
+    return head % len(body) + body
+
+
+def read_cpu_seconds(pid):
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(600)
@@ -103,14 +115,13 @@ async def test_10000_requests_of_400_kb_stay_within_the_stated_memory(tmp_path):
     open_files.raise_limit()
     prefill = FakeVllm({}, hold=asyncio.Event())
     port = free_port()
-    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": LONG_PROMPT}]}).encode()
-    head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
-    request = head % len(body) + body
     loop = asyncio.get_running_loop()
     uploads = asyncio.Semaphore(1000)  # More would overflow the kernel's own queues and buffers.
     refusals = []
+    flood = build_request()
+    others = {5000: build_request(kv_namespace="chat"), 7000: build_request(priority=-1)}
 
-    async def send():
+    async def send(request):
         with socket.socket() as sock:
             sock.setblocking(False)
             async with uploads:
@@ -131,8 +142,12 @@ async def test_10000_requests_of_400_kb_stay_within_the_stated_memory(tmp_path):
             async with aiohttp.request("GET", f"http://127.0.0.1:{port}/ready") as response:
                 return response.ok
 
+    async def keep_busy():
+        while True:
+            prefill.steps += 1  # Otherwise the engine would count as hung.
+            await asyncio.sleep(0.5)
+
     async def has_settled():
-        prefill.steps += 1  # The engine is busy, not hung.
         await asyncio.sleep(0.5)
         return len(refusals) + len(prefill.asked) + await count("queued_requests") == 10_000
 
@@ -140,14 +155,28 @@ async def test_10000_requests_of_400_kb_stay_within_the_stated_memory(tmp_path):
         command = [*build_own_command([first], [second], tmp_path), f"--port={port}"]
         async with spawn(command, tmp_path / "router.log") as router, asyncio.TaskGroup() as tasks:
             await eventually(is_ready, "the router is ready", 60)
-            clients = [tasks.create_task(send()) for _ in range(10_000)]
+            stepping = tasks.create_task(keep_busy())
+            idle_cpu = read_cpu_seconds(router.pid)
+            clients = [tasks.create_task(send(others.get(number, flood))) for number in range(10_000)]
             await eventually(has_settled, "each request waits or was refused", 300)
             status = await asyncio.to_thread(Path(f"/proc/{router.pid}/status").read_text)
-            for client in clients:
-                client.cancel()
+            flood_cpu = read_cpu_seconds(router.pid)
+            for _ in range(200):
+                await send(flood)
+            cpu_per_refusal = (read_cpu_seconds(router.pid) - flood_cpu) / 200
+            refused_others = [number for number in others if clients[number].done()]
+            for task in (stepping, *clients):
+                task.cancel()
     peak_mib = int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
-    seconds = sorted(each for _, each in refusals)
+    seconds = sorted(each for _, each in refusals[:-200])
+    later_seconds = sorted(each for _, each in refusals[-200:])[100]
     print(f"{peak_mib} MiB; {len(seconds)} refused, after {seconds[len(seconds) // 2]:.2f} s (at most {seconds[-1]:.2f} s)")
+    print(
+        f"{flood_cpu - idle_cpu:.1f} CPU s; one more after {later_seconds * 1e3:.1f} ms, with {cpu_per_refusal * 1e3:.1f} CPU ms"
+    )
     assert peak_mib <= 330 + 1.3 * 1024
     assert {status for status, _ in refusals} == {429}
-    assert len(refusals) < 8500
+    assert len(seconds) < 8500
+    assert not refused_others
+    assert later_seconds < 0.25
+    assert cpu_per_refusal < 0.01
