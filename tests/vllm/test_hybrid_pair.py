@@ -104,7 +104,9 @@ async def test_filtered_metrics_endpoint_is_small_and_has_every_metric_that_the_
 
 @pytest.mark.vllm_ci
 async def test_instance_announces_its_batch_size(pair):
-    assert (await pair.decode.http.get("/health")).headers["x-kvferry-batch-size"] == "8"
+    headers = (await pair.decode.http.get("/health")).headers
+    assert headers["x-kvferry-batch-size"] == "8"
+    assert headers["x-kvferry-batch-status"].startswith("ranks=1,")
 
 
 @pytest.mark.vllm_ci

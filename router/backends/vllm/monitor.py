@@ -20,7 +20,13 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
-from kvferry.common.protocol.batch_size import BATCH_SIZE_HEADER, parse_batch_size
+from kvferry.common.protocol.batch_size import (
+    BATCH_SIZE_HEADER,
+    BATCH_STATUS_HEADER,
+    BatchStatus,
+    parse_batch_size,
+    parse_batch_status,
+)
 from kvferry.common.protocol.trails import Feature
 from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
@@ -104,6 +110,7 @@ class Monitor(ProxyMonitor):
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
         self._max_batch_per_rank = math.inf
+        self._batch_status = BatchStatus()
         self._progress: list[bytes] = []
         self._weight_reports = WeightReports()
 
@@ -208,6 +215,7 @@ class Monitor(ProxyMonitor):
                 health, headers, _ = await self.client.fetch_with_headers("/health")
                 self._read_features(headers)
                 self._max_batch_per_rank = parse_batch_size(headers.get(BATCH_SIZE_HEADER, ""))
+                self._batch_status = parse_batch_status(headers.get(BATCH_STATUS_HEADER, ""))
                 await self._read_weights(headers, fleet)
                 if self._take_listing_turn() or health >= 300:
                     await self._check_models(health)
@@ -384,7 +392,10 @@ class Monitor(ProxyMonitor):
             loads[int(rank or 0)] += int(num_requests)
         self.dp_ranks = sorted(loads)
         self._report_load([loads[rank] for rank in self.dp_ranks], capacity)
-        self._read_batch(text, loads.total(), has_stepped=has_stepped)
+        if self.dp_ranks:
+            self._read_batch(text, loads.total(), has_stepped=has_stepped)
+        else:
+            self._report_announced_batch()
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         self._update_setting("block_size", block_size[1].decode() if handoffs and block_size else "")
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
@@ -396,13 +407,21 @@ class Monitor(ProxyMonitor):
         has_long_queue = num_waiting > _MAX_LOADING + _MAX_LOADING_FRACTION * num_running
         report = BatchReport(
             num_running,
-            max_size=self._max_batch_per_rank * len(self.dp_ranks) if self.dp_ranks else math.inf,
+            max_size=self._max_batch_per_rank * len(self.dp_ranks),
             has_queue=num_waiting > 0,
             is_full=has_long_queue or _HAS_QUEUE.search(metrics) is not None,
             has_worked=has_stepped and num_running > 0,  # A canary alone also causes a step.
             usage=self.cache.usage,
         )
         self._report_batch(report)
+
+    def _report_announced_batch(self) -> None:
+        """Describe the batch of an instance without metrics from its health check."""
+        status = self._batch_status
+        max_size = self._max_batch_per_rank * status.num_ranks if status.num_ranks else math.inf
+        self._report_batch(BatchReport(0, max_size=max_size, has_queue=status.has_queue, has_worked=status.is_working))
+        if record := self._cluster.registry.records.get(self.client.name):
+            record.num_ranks = max(1, status.num_ranks)
 
     def _read_totals(self, metrics: bytes) -> None:
         cache = self.cache
