@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from kvferry.sim.config import SimOptions
+from kvferry.sim.config import OfflineOptions, SimOptions
 from kvferry.sim.estimate import RATE_TOKENS, USABLE_MEMORY, find_expert_batch, find_weight_tflops, resolve_gpu, resolve_shape
 from kvferry.sim.inputs import Workload
 from kvferry.sim.model.spec import ClusterSpec
@@ -104,6 +104,8 @@ def _describe_workload(workload: Workload) -> Iterator[str]:
     )
     if workload.timing:
         yield f"The trace's timestamps are {workload.timing.description}."
+        if workload.timing.warning:
+            yield f"They {workload.timing.warning}. Check --trace-time-unit."
     else:
         yield "The requests are generated chats, with Poisson arrivals and log-normal lengths."
     if not any(request.keys for request in requests):
@@ -143,3 +145,5 @@ def _describe_cluster(options: SimOptions, spec: ClusterSpec) -> Iterator[str]:
         yield f"The weights and the {precision}KV cache share {USABLE_MEMORY:.0%} of the GPU memory."
     yield "Tensor parallelism scales perfectly, apart from the two efficiencies."
     yield f"A store holds {spec.store_tokens:,} tokens." if spec.store_tokens else "The instances have no store."
+    if not isinstance(options, OfflineOptions):
+        yield "Each row is one router, without KV events. Those of kvferry queue requests to meet --tpot-objective."

@@ -57,8 +57,9 @@ def _download(name: str) -> Path:
         why = f"no such folder, and the Hub has no {_FILE_NAME} under that name"
         raise ConfigError(what, why=why, hint=_SOURCE_HINT) from error
     except Exception as error:  # Network, disk and authentication failures have no common exception type.
-        detail = str(error).strip().partition("\n")[0]
-        why = f"no such folder, and the Hub download failed: {type(error).__name__}: {detail}"
+        cause = error.__cause__ or error  # The library reports most of them as a miss in its cache.
+        detail = str(cause).strip().partition("\n")[0]
+        why = f"no such folder, and the Hub download failed: {type(cause).__name__}: {detail}"
         raise ConfigError(what, why=why, hint=_SOURCE_HINT) from error
 
 

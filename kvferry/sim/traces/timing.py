@@ -33,26 +33,23 @@ def state_timing(unit: str) -> Timing:
 
 def detect_timing(timestamps: Sequence[float]) -> Timing:
     """Infer the unit of sorted timestamps. Raises ValueError if they are Unix times in different units."""
-    default = Timing("ms", "milliseconds, as in Mooncake's format")
-    if not timestamps:
-        return default
-    first = timestamps[0]
-    last = timestamps[-1]
-    if unit := _find_unix_unit(first):
-        if _find_unix_unit(last) != unit:
-            raise ValueError(f"{first:.0f} is a Unix time in {_NAMES[unit]}, but {last:.0f} is not")
-        return Timing(unit, f"Unix {_NAMES[unit]}, judging by their size")
-    if len(timestamps) < _MIN_SAMPLE or first == last:
-        return default
-    rate = (len(timestamps) - 1) / (last - first) * TICKS_PER_SECOND["ms"]
+    unix_unit = _find_unix_unit(timestamps[0]) if timestamps else None
+    if unix_unit and _find_unix_unit(timestamps[-1]) != unix_unit:
+        raise ValueError(f"{timestamps[0]:.0f} is a Unix time in {_NAMES[unix_unit]}, but {timestamps[-1]:.0f} is not")
+    unit = unix_unit or "ms"
+    description = f"Unix {_NAMES[unit]}, judging by their size" if unix_unit else "milliseconds, as in Mooncake's format"
+    if len(timestamps) < _MIN_SAMPLE or timestamps[0] == timestamps[-1]:
+        return Timing(unit, description)
+    rate = (len(timestamps) - 1) / (timestamps[-1] - timestamps[0]) * TICKS_PER_SECOND[unit]
+    if rate < _MIN_USUAL_RATE:
+        return Timing(unit, description, f"are read as {_NAMES[unit]}, which gives only {rate:.2g} requests per second")
+    if unix_unit or rate <= _MAX_USUAL_RATE:
+        return Timing(unit, description)
     has_fractions = any(abs(each - round(each)) > 1e-6 for each in timestamps)
     if has_fractions and rate > _MAX_CREDIBLE_RATE:
         warning = f"are read as seconds, because they have fractions and milliseconds would give {rate:,.0f} requests per second"
         return Timing("s", "seconds, judging by their fractions and their rate", warning)
-    if _MIN_USUAL_RATE <= rate <= _MAX_USUAL_RATE:
-        return default
-    shown = f"{rate:,.0f}" if rate > 1 else f"{rate:.2g}"
-    return Timing("ms", default.description, f"are read as milliseconds, which gives an unusual {shown} requests per second")
+    return Timing(unit, description, f"are read as milliseconds, which gives as many as {rate:,.0f} requests per second")
 
 
 def _find_unix_unit(timestamp: float) -> str | None:

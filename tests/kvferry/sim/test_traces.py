@@ -107,6 +107,13 @@ def test_doubtful_unit_causes_a_warning_until_it_is_given(step, unit, seconds, t
     assert "Set --trace-time-unit" in caplog.text
 
 
+def test_microseconds_that_look_like_unix_seconds_cause_a_warning(tmp_path, caplog):
+    path = tmp_path / "trace"
+    path.write_text(write_times(1_800_000_000 + 250_000 * n for n in range(40)))
+    load_windows(PlanConfig(trace=path), 1, 40)
+    assert "read as seconds, which gives only 4e-06 requests per second" in caplog.text
+
+
 def test_trace_that_mixes_units_is_refused(read):
     with pytest.raises(InvalidRequestError, match="1750000000 is a Unix time in seconds, but 1750000001000 is not"):
         read(write_times([1_750_000_000, 1_750_000_001_000]))
