@@ -24,6 +24,7 @@ _MAX_IDLE_SECONDS = 6
 _MIN_BYPASSES = 15
 _MIN_CONTESTED_REQUESTS = 20
 _MAX_SHARE_ERROR = 1.8
+_MAX_REQUEST_BYTES = 64 << 10  # What a short request may cost of --max-inflight-bytes, with its part of the room left free.
 
 
 async def watch(world):
@@ -55,6 +56,7 @@ def check_run(world):
         _check_throughput(world, model, served)
         _check_weights(world, model, requests)
         _check_spares(world, model)
+    _check_shedding(world)
     _check_leaks(world)
 
 
@@ -82,10 +84,24 @@ def _check_outcome(world, request):
         is_cut = request.dispatched_at < math.inf and b'data: {"error"' in request.response
         if not (request.is_served or is_cut or request.status in _RETRYABLE):
             world.report(f"not retryable: {request.describe_outcome()}")
+    elif _is_shed(world, request) and _name_victim(request) == "flood":
+        world.totals["requests shed for memory"] += 1
     elif not request.is_served:
         world.report(f"refused {_name_victim(request)}: {request.describe_outcome()}")
     elif request.num_prefills > 1:
         world.report(f"recomputed: the prompt of {request.name} was computed {request.num_prefills} times")
+
+
+def _is_shed(world, request):
+    return world.plan.max_inflight_bytes is not None and request.status == 429 and b"--max-inflight-bytes" in request.response
+
+
+def _check_shedding(world):
+    """A router that sheds requests for memory keeps about as many as fit."""
+    num_kept = Counter(each.router for each in world.requests.values() if not _is_shed(world, each))
+    for router in sorted({each.router for each in world.requests.values() if _is_shed(world, each)}):
+        if num_kept[router] * _MAX_REQUEST_BYTES < world.plan.max_inflight_bytes:
+            world.report(f"refused with room: {router} sheds requests, but has kept only {num_kept[router]}")
 
 
 def _name_victim(request):

@@ -75,6 +75,8 @@ class Plan:
     weights: dict[str, int]
     has_cache_feeds: bool
     announces_batches: bool  # Otherwise vLLM has an earlier release of the plug-in.
+    has_metrics: bool = True  # Otherwise vLLM runs with --disable-log-stats.
+    max_inflight_bytes: int | None = None
     models: list[Model] = field(default_factory=list, repr=False)
 
 
@@ -109,6 +111,10 @@ def draw_plan(seed):
     for number in range(num_neighbours):
         plan.models.append(_draw_neighbour(rng, plan, f"other{number}", start, seconds))
     rng.shuffle(plan.models)
+    if engine == "vllm" and plan.announces_batches:
+        plan.has_metrics = rng.random() < 0.7
+    if len(busy.clients) >= 400 and rng.random() > 0.5:
+        plan.max_inflight_bytes = 16 << 20  # That is about 290 requests.
     return plan
 
 

@@ -84,6 +84,16 @@ def new_router_trusts_its_first_predictions(*_):
     return False
 
 
+@_replaces("admission.shedding.would_displace", "refused (tenant|model|priority)", "flood")
+def newest_request_is_shed_for_memory(*_):
+    return False
+
+
+@_replaces("backends.vllm.monitor.parse_batch_status", "late tenant|refused", "long_streams")
+def batch_is_unknown_without_metrics(original, _):
+    return original("")
+
+
 @_replaces("fleet.registry.Registry.is_absent", "not retryable", "burst")
 def model_without_pods_is_forgotten(*_):
     return False

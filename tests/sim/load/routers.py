@@ -1,4 +1,4 @@
-"""A whole router behind aiohttp's own HTTP parser. Its only flag is ``--tenant-weight``."""
+"""A whole router behind aiohttp's own HTTP parser. Its only flags are ``--tenant-weight`` and ``--max-inflight-bytes``."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ class Router:
         self.server = None
         self._world = world
         weights = ",".join(f"{tenant}={weight}" for tenant, weight in world.plan.weights.items())
-        config = parse(RouterConfig, [f"--tenant-weight={weights}"] if weights else [], prog="router")
+        flags = [f"--tenant-weight={weights}"] if weights else []
+        if world.plan.max_inflight_bytes:
+            flags.append(f"--max-inflight-bytes={world.plan.max_inflight_bytes}")
+        config = parse(RouterConfig, flags, prog="router")
         self._router = app.Router(config, Connection(world.directory, SimClock(world.loop)))
         self._cluster = self._router.cluster
         self._cluster.shared.router_id = name

@@ -36,6 +36,10 @@ def test_fleet_serves_random_loads_as_one_engine_would():
         assert re.search(rf"\d {name}", output), f"the plans have become too tame: {output}"
 
 
+def test_flood_that_fills_the_memory_is_shed_alone():
+    assert "the router has no room for the request body" in simulate("--seed=101")
+
+
 def test_keep_alive_does_not_replace_the_503_of_a_model_without_pods():
     assert "gets HTTP 503 after 60.0 s" in simulate("--seed=84")
 

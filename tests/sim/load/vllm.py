@@ -68,11 +68,16 @@ class VllmInstance(Instance):
         headers = super()._describe_health()
         if self.world.plan.announces_batches:
             headers["x-kvferry-batch-size"] = str(self.model.max_batch)
+            num_generating = len(self.running) - bool(self.computing)
+            has_queue = len(self.jobs) > num_generating
+            headers["x-kvferry-batch-status"] = f"ranks=1, queue={has_queue:d}, working={num_generating > 0:d}"
         return headers
 
     def _describe(self, path):
         if path != "/metrics":
             return None
+        if not self.world.plan.has_metrics:
+            return b"\nprocess_open_fds 20.0"
         # A job counts as deferred from the start of its load until it runs, even if it then waits for a slot.
         num_deferred = len(self.loading) + len(self.loaded)
         counter = "prompt" if self.pod.role == "prefill" else "generation"
