@@ -168,7 +168,7 @@ tls:
 auth:
   enabled: true
   # A Secret with the keys api-keys.toml, engine-api-key and redis-password, and admin-key and audit-key for `helm test`.
-  # By default, the chart generates one.
+  # SGLang's adapter and weight updates also need engine-admin-key. By default, the chart generates the Secret.
   existingSecret: ""
 
 networkPolicy:

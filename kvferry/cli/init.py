@@ -117,6 +117,7 @@ def _write_client_keys(root: Path) -> list[str]:
 def _write_engine_keys(root: Path) -> str:
     """Create the missing keys that the router shares with the engines, and return the engines' API key."""
     _write_private(root / "engine/audit-key", _ensure_key(root / "router/audit-key"))
+    _write_private(root / "engine/engine-admin-key", _ensure_key(root / "router/engine-admin-key"))
     engine_key = _ensure_key(root / "router/engine-api-key")
     _write_private(root / "engine/api-key", engine_key)
     return engine_key
@@ -141,6 +142,7 @@ def _write_router_script(folder: Path, host: str, port: int, directory: str) -> 
         "KVFERRY_HTTP_KEY_FILE": "$folder/https/tls.key",
         "KVFERRY_API_KEYS_FILE": "$folder/api-keys.toml",
         "KVFERRY_ENGINE_API_KEY_FILE": "$folder/engine-api-key",
+        "SGLANG_ADMIN_API_KEY": '$(cat "$folder/engine-admin-key")',
         "KVFERRY_AUDIT_KEY": '$(cat "$folder/audit-key")',
     }
     if "://" in directory:
@@ -157,6 +159,7 @@ def _write_engine_script(folder: Path, directory: str) -> None:
         "KVFERRY_STORE_BYTES": "auto",
         "KVFERRY_AUDIT_KEY": '$(cat "$folder/audit-key")',
         "VLLM_API_KEY": '$(cat "$folder/api-key")',
+        "SGLANG_ADMIN_API_KEY": '$(cat "$folder/engine-admin-key")',
     }
     _write_script(folder, variables)
 

@@ -16,6 +16,20 @@
   valueFrom: {secretKeyRef: {name: {{ include "kvferry.authSecret" . | quote }}, key: audit-key, optional: true}}
 {{- end }}
 
+{{/*
+SGLang refuses adapter and weight updates unless it has an admin key, and routers send it with their own such calls.
+A container's own variable replaces this one. Arguments: root, the container's values.
+*/}}
+{{- define "kvferry.sglangAdminKeyEnv" -}}
+{{- $root := first . -}}
+{{- $isWanted := $root.Values.auth.enabled -}}
+{{- range (last .).env }}{{ if eq .name "SGLANG_ADMIN_API_KEY" }}{{ $isWanted = false }}{{ end }}{{ end -}}
+{{- if $isWanted -}}
+- name: SGLANG_ADMIN_API_KEY
+  valueFrom: {secretKeyRef: {name: {{ include "kvferry.authSecret" $root | quote }}, key: engine-admin-key, optional: true}}
+{{- end -}}
+{{- end }}
+
 {{/* Arguments: root, a key of tls.secrets. */}}
 {{- define "kvferry.tlsSecret" -}}
 {{- $root := first . -}}

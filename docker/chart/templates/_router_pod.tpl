@@ -24,6 +24,9 @@
       env:
         {{- include "kvferry.memberEnv" . | nindent 8 }}
         {{- include "kvferry.auditKeyEnv" . | nindent 8 }}
+        {{- if has "sglang" (list .Values.engine.kind (.Values.prefill.engine).kind (.Values.decode.engine).kind) }}
+        {{- include "kvferry.sglangAdminKeyEnv" (list . $router) | nindent 8 }}
+        {{- end }}
         {{- include "kvferry.entries" $router.env | nindent 8 }}
       envFrom: {{ toJson $router.envFrom }}
       ports: [{name: api, containerPort: 8000}]

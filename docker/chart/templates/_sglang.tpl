@@ -69,6 +69,7 @@ env:
   {{- /* Otherwise /health generates a token, and the liveness probe would restart an engine that is paused for a weight update. */}}
   - {name: SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION, value: "0"}
   - {name: KVFERRY_SOCKET_DIR, value: /run/kvferry}
+  {{- include "kvferry.sglangAdminKeyEnv" (list .root $engine) | nindent 2 }}
   {{- with .engine.connector.staging_bytes }}
   - {name: KVFERRY_STAGING_BYTES, value: {{ include "kvferry.text" . | quote }}}
   {{- end }}

@@ -2,7 +2,7 @@
 {{- /* An upgrade keeps the keys. */}}
 {{- $previous := (lookup "v1" "Secret" .Release.Namespace (include "kvferry.authSecret" .)).data | default dict }}
 {{- $keys := dict }}
-{{- range list "user-key" "admin-key" "audit-key" "engine-api-key" "redis-password" }}
+{{- range list "user-key" "admin-key" "audit-key" "engine-api-key" "engine-admin-key" "redis-password" }}
 {{- $_ := set $keys . (get $previous . | default (randAlphaNum 40 | b64enc)) }}
 {{- end }}
 {{- $file := "" }}

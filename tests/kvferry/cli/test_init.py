@@ -88,6 +88,7 @@ def test_folder_works_where_it_is_copied_and_yields_to_own_variables(tmp_path):
     assert engine["KVFERRY_STORE_BYTES"] == "0"
     assert engine["KVFERRY_DIRECTORY"] == router["KVFERRY_DIRECTORY"] == directory
     assert engine["KVFERRY_AUDIT_KEY"] == router["KVFERRY_AUDIT_KEY"]
+    assert engine["SGLANG_ADMIN_API_KEY"] == router["SGLANG_ADMIN_API_KEY"] not in ("", engine["VLLM_API_KEY"])
     assert (router["KVFERRY_HOST"], router["KVFERRY_PORT"]) == ("::", "443")
     settings = settings_of(add_variables({}, engine))
     assert (settings.sidecar, settings.mtls_dir) == ({}, moved)

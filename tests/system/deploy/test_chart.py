@@ -52,6 +52,23 @@ def test_one_chart_value_enables_the_fastokens_tokenizer_for_vllm_and_sglang(is_
         assert [switch in get_container(objects, role, "engine")[field] for role in ("prefill", "decode")] == [is_on, is_on]
 
 
+def test_sglang_and_its_routers_share_an_admin_key_unless_they_have_their_own():
+    def list_keys(values):
+        objects = render(values)
+        containers = [
+            get_container(objects, *each) for each in (("router", "router"), ("prefill", "engine"), ("decode", "engine"))
+        ]
+        return [[each for each in container["env"] if each["name"] == "SGLANG_ADMIN_API_KEY"] for container in containers]
+
+    sglang = {"engine": {"kind": "sglang"}}
+    source = {"secretKeyRef": {"name": "kvferry-auth", "key": "engine-admin-key", "optional": True}}
+    assert list_keys(sglang) == [[{"name": "SGLANG_ADMIN_API_KEY", "valueFrom": source}]] * 3
+    assert "engine-admin-key" in render(sglang)["Secret", "kvferry-auth"]["data"]
+    assert list_keys({}) == list_keys(sglang | {"auth": {"enabled": False}}) == [[]] * 3
+    own = [{"name": "SGLANG_ADMIN_API_KEY", "value": "mine"}]
+    assert list_keys({"engine": {"kind": "sglang", "env": own}, "router": {"env": own}}) == [own] * 3
+
+
 def test_unknown_pod_field_is_refused(apiserver):
     with pytest.raises(HelmError, match="nodeSelecter"):
         apiserver.install(apiserver.create_namespace("restricted"), {"pod": {"spec": {"nodeSelecter": {"a": "b"}}}})
