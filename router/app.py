@@ -163,6 +163,7 @@ class Router:
     async def _delete_model(self, request: web.Request) -> web.Response:
         get_principal(request).require(KeyRole.ADMIN)
         name = request.match_info["name"]
+        await self.cluster.shared.sync_now()
         self.cluster.catalog.forget(name)
         log.info("an operator has retired the model %r", name)
         await self.cluster.shared.sync_now()

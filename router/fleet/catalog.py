@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
+from kvferry.common.values import format_count
 from kvferry.errors import InvalidRequestError, NoWorkersError, Stage, UnknownModelError, Where
 from kvferry.node import NodeState
 from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.model_claims import ModelClaims
 from kvferry.router.fleet.records import KnownModel
 from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.fleet.registry import Registry
@@ -41,6 +43,7 @@ class Catalog:
         self._has_inherited = False  # Whether flags or earlier routers have named the fleet's models.
         self._first_node_at = math.inf
         self._loading: set[NodeId] = set()  # The sidecars that have had no engine since the router started.
+        self._claims = ModelClaims(shared, self._list_claimed)
         shared.subscribers.append(self._publish)
 
     def expect(self, names: Collection[str], engine: str) -> None:
@@ -108,16 +111,23 @@ class Catalog:
 
         Raises:
             UnknownModelError: The name is not known.
-            InvalidRequestError: An instance or a flag still has it.
+            InvalidRequestError: An instance or a flag of any router still has it.
         """
         registry = self._registry
-        if not name or not registry.is_known_model(name):
+        num_claims = self._claims.count_others(name)
+        if not name or not (num_claims or registry.is_known_model(name)):
             raise self.explain_unknown(name)
         if registry.has_instances(name):
             hint = "Unload an adapter instead. For a base model, stop them and remove them from any --prefill and --decode."
             raise InvalidRequestError(f"model {name!r} still has instances", hint=hint, field="model")
         if name in self._expected:
             raise InvalidRequestError(f"model {name!r} is in --expected-models", hint="Remove it there first.", field="model")
+        if num_claims:
+            raise InvalidRequestError(
+                f"model {name!r} is still configured on {format_count(num_claims, 'other router')}",
+                hint="Restart every router without it in --prefill, --decode and --expected-models, and repeat the call.",
+                field="model",
+            )
         for each, known in self._topic.read().items():
             if name in (each, known.base) and not registry.has_instances(each):
                 self._topic.remove(each)
@@ -145,13 +155,19 @@ class Catalog:
         what = f"model: {name[:_MAX_SHOWN_CHARS]!r} does not exist"
         return UnknownModelError(what, why=why, hint="See /v1/models.", field="model")
 
+    def _list_claimed(self) -> set[str]:
+        return self._registry.collect_model_names().union(self._expected)
+
     def _list_bases(self) -> list[str]:
         listed = {record.instance.models[0] for record in self._registry.records.values()}
         return sorted((self._bases | listed) - {ANY_MODEL})
 
     def _note_received(self, name: str, replaced: KnownModel | None) -> None:
         if replaced and self._topic.get(name) is None:
-            self._registry.stop_awaiting(name)
+            if name in self._expected or self._registry.has_instances(name):  # The other router has missed this one's claim.
+                self._topic.put(name, KnownModel(replaced.engine, replaced.base))
+            else:
+                self._registry.stop_awaiting(name)
         self._has_inherited |= not self._registry.known_models
         self._is_outdated = True
 

@@ -248,6 +248,10 @@ class Registry:
         """Return whether an instance of any engine and role lists this exact name."""
         return any((engine, model, side) in self._table.listed.groups for engine in (VLLM, SGLANG, REFERENCE) for side in _SIDES)
 
+    def collect_model_names(self) -> set[str]:
+        """Return the names for which :meth:`has_instances` is true."""
+        return {model for _, model, _ in self._table.listed.groups}
+
     def list_absent_models(self) -> list[tuple[str, str]]:
         """Return the engine and the name of each model, alias and adapter that :meth:`is_absent`."""
         return sorted((known.engine, name) for name, known in self.known_models.items() if self.is_absent(name))

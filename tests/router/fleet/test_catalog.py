@@ -11,6 +11,10 @@ from kvferry.clock import SystemClock
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.node import EngineInfo
+from kvferry.router.fleet.catalog import Catalog
+from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FakeNode
@@ -154,6 +158,49 @@ async def test_deleting_a_model_of_failed_static_instances_names_their_flags():
         response = await router.http.delete("/v1/models/m", headers=ADMIN)
     assert response.status_code == 400
     assert "--prefill and --decode" in response.json()["error"]["message"]
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
+@pytest.mark.parametrize("flag", ["decode", "expected_models"])
+async def test_model_is_deleted_only_once_no_routers_flags_name_it(flag, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)
+    async with contextlib.AsyncExitStack() as stack:
+        redis = RedisServer(tmp_path)
+        stack.callback(redis.kill)
+        await eventually(redis.socket.exists, "Redis listens")
+
+        async def start_router(**options):
+            directory = RedisDirectory(redis.url)
+            stack.push_async_callback(directory.close)
+            return await stack.enter_async_context(serving([], wait_ready=False, listed_in=directory, **options))
+
+        url = await stack.enter_async_context(listening(FakeVllm({})))
+        old = await start_router(**{flag: (url,) if flag == "decode" else ("m",)})
+        await eventually(lambda: "m" in old.router.cluster.registry.known_models, "the old router knows the model")
+        await old.router.cluster.shared.sync_now()
+        new = await start_router(admin_key=ADMIN_KEY)
+        response = await new.http.delete("/v1/models/m", headers=ADMIN)
+        assert response.status_code == 400
+        assert "still configured on 1 other router" in response.text
+
+        await old.stop()
+        later = new.router.cluster.clock.now() + 10
+        monkeypatch.setattr(new.router.cluster.catalog._claims._topic, "_now", lambda: later)
+        # Only a name that an instance has listed outlives its router.
+        assert (await new.http.delete("/v1/models/m", headers=ADMIN)).status_code == (200 if flag == "decode" else 404)
+
+
+def test_router_restores_a_name_that_it_expects_if_another_deletes_it_unawares():
+    shared = SharedState()
+    catalog = Catalog(shared, Registry())
+    catalog.expect(["m"], "vllm")
+    catalog.note_models("vllm", ["m", "alias"], [ANY_MODEL])
+    topic = shared._topics["models"]
+    for name in ("m", "alias"):
+        stored = topic.describe(name)
+        topic.receive(stored._replace(version=stored.version + 1, data=b""))
+    assert list(topic.read()) == ["m"]
 
 
 async def test_expected_model_is_unavailable_before_its_first_pod(pods):
