@@ -149,10 +149,14 @@ class ListPrompts:
 
 @dataclass(frozen=True, slots=True)
 class PinPrompt:
-    """Pins the cached prefix whose last block key starts with the hex digits ``key``, or unpins it if ``pin`` is None."""
+    """Pins the cached prefix whose last block key starts with the hex digits ``key``, or unpins it if ``pin`` is None.
+
+    If the prompt is stored in batches that are not linked, ``earlier_batches`` has the last key of each of the others.
+    """
 
     key: str
     pin: Pin | None
+    earlier_batches: tuple[BlockKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

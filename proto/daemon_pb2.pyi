@@ -1870,19 +1870,25 @@ class PinPromptRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
+    EARLIER_BATCHES_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """Leading hex digits of the prefix's last key."""
     pin: Global___Pin.ValueType
     """Unspecified removes the pin."""
+    @_builtins.property
+    def earlier_batches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If the prompt is stored in batches that are not linked, as by SGLang: the last key of each batch before the one of `key`."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         pin: Global___Pin.ValueType = ...,
+        earlier_batches: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "pin", b"pin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_batches", b"earlier_batches", "key", b"key", "pin", b"pin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

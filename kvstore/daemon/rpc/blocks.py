@@ -9,6 +9,7 @@ from kvferry.common import logs
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.control import EvictPrompt, FindBlocks, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError
+from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
@@ -16,6 +17,7 @@ from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.pool import BlockPool, prompts
+from kvferry.kvstore.pool.batch_pins import BatchPins
 from kvferry.kvstore.pool.block_map import build_map, describe_blocks, describe_records
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.key_links import KeyLinks
@@ -34,6 +36,7 @@ class BlocksService:
     def __init__(self, node: BasePool, keeper: Keeper | None = None) -> None:
         self._node = node
         self._keeper = keeper
+        self._batch_pins = BatchPins()
         cache = node if isinstance(node, CachePool) else None
         self._disk, self._objects, self._links = (cache.disk, cache.objects, cache.links) if cache else (None, None, KeyLinks())
 
@@ -101,11 +104,11 @@ class BlocksService:
         blocks = 0
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
-            blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, key.hex(), wanted.pin))
-            # An unpin request returns the number of blocks that it has unpinned. If none of the prefix's blocks were in memory,
-            # count those on disk instead.
-            if keeper and not wanted.pin and keeper.forget(key) and not blocks:
-                blocks = len(await Catalog(self._view_pool()[0], self._index()).find_chain(key.hex()))
+            if pin := wanted.pin:
+                store = self._node.last_generation.store
+                blocks = store.ask(lambda pool, _: self._batch_pins.pin(pool, key, wanted.earlier_batches, pin))
+            else:
+                blocks = await self._unpin(key, wanted.earlier_batches)
             if keeper:
                 await keeper.settle()
         did = f"pin-{wanted.pin.value}" if wanted.pin else "unpin"
@@ -141,6 +144,15 @@ class BlocksService:
             hint = "Retry with the prompt's text or token IDs when its requests have finished."
             raise ConfigError(f"only {blocks} blocks were evicted", why="the prefix is in use or pinned", hint=hint)
         return blocks
+
+    async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
+        """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""
+        num_blocks, released = self._node.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
+        forgotten = [key for key in released if self._keeper and self._keeper.forget(key)]
+        if num_blocks:
+            return num_blocks
+        catalog = Catalog(self._view_pool()[0], self._index())
+        return sum([len(await catalog.find_chain(key.hex())) for key in forgotten])
 
     def _view_pool(self) -> tuple[BlockPool, float]:
         """Return the block allocator and the current time, for use outside the store's lock.

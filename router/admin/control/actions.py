@@ -7,12 +7,15 @@ import math
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
 
 from kvferry.common.values import format_count
 from kvferry.control import CopyProgress, CopyPrompt, Drain, DrainProgress, EvictPrompt, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError, InvalidRequestError, LayoutMismatchError, NotFoundError, PeerUnavailableError, Where
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
+from kvferry.router.admin.control.batches import find_earlier_batches
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
 from kvferry.router.admin.control.search import Match, find_prefix, parse_digits
 from kvferry.stored import LocatedBlocks
@@ -28,15 +31,11 @@ _LIST_HINT = "Run `kvferry blocks list` to see the cached prefixes."
 
 async def pin(fleet: Fleet, request: pb.PinPrefixRequest, operation: pb.Operation) -> None:
     level = Pin.HARD if request.hard else Pin.SOFT
-    await _change(
-        fleet, request.prefix, operation, "pinned", lambda pool, key, _: fleet.call(pool, api.PIN_PROMPT, PinPrompt(key, level))
-    )
+    await _change(fleet, request.prefix, operation, "pinned", partial(_set_pin, fleet, level))
 
 
 async def unpin(fleet: Fleet, request: pb.UnpinPrefixRequest, operation: pb.Operation) -> None:
-    await _change(
-        fleet, request.prefix, operation, "unpinned", lambda pool, key, _: fleet.call(pool, api.PIN_PROMPT, PinPrompt(key, None))
-    )
+    await _change(fleet, request.prefix, operation, "unpinned", partial(_set_pin, fleet, None))
 
 
 async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Operation) -> None:
@@ -83,19 +82,22 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
     engine = source.best_engine
     progress = dict.fromkeys(stores[engine], CopyProgress(0, 0, 0))
 
-    async def copy(pool: Pool, key: str, target: str) -> None:
-        wanted = CopyPrompt(key, NodeId(target), operation.id)
-        # The stream has no overall deadline, because the sidecar applies one to each step.
-        async with aclosing(rpc.stream(fleet.channels.to(pool.control), api.COPY_PROMPT, wanted, None, pool.node)) as steps:
-            async for step in steps:
-                progress[pool] = step
-                operation.num_blocks = step.blocks
-                operation.num_blocks_done = min(each.stored for each in progress.values())
-                operation.num_blocks_copied = max(each.copied for each in progress.values())
-                operation.summary = (
-                    f"{destination} now has {format_count(operation.num_blocks_done, 'block')} of the prefix; "
-                    f"{operation.num_blocks_copied} copied from {operation.instance}"
-                )
+    async def copy(pool: Pool, key: str, target: str, located: LocatedBlocks) -> None:
+        earlier = await find_earlier_batches(fleet, pool, located, key)
+        for last in (*(each.hex() for each in earlier), key):
+            before = progress[pool]
+            wanted = CopyPrompt(last, NodeId(target), operation.id)
+            # The stream has no overall deadline, because the sidecar applies one to each step.
+            async with aclosing(rpc.stream(fleet.channels.to(pool.control), api.COPY_PROMPT, wanted, None, pool.node)) as steps:
+                async for step in steps:
+                    progress[pool] = replace(step, stored=before.stored + step.stored, copied=before.copied + step.copied)
+                    operation.num_blocks = source.num_in_memory if earlier else step.blocks
+                    operation.num_blocks_done = min(each.stored for each in progress.values())
+                    operation.num_blocks_copied = max(each.copied for each in progress.values())
+                    operation.summary = (
+                        f"{destination} now has {format_count(operation.num_blocks_done, 'block')} of the prefix; "
+                        f"{operation.num_blocks_copied} copied from {operation.instance}"
+                    )
 
     async def require_movable() -> None:
         for each in source.member.engines:
@@ -103,7 +105,8 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
 
     if request.move:
         await require_movable()
-    for error in await asyncio.gather(*map(copy, stores[engine], keys[engine], targets[engine]), return_exceptions=True):
+    copies = map(copy, stores[engine], keys[engine], targets[engine], source.ranks[engine])
+    for error in await asyncio.gather(*copies, return_exceptions=True):
         if error is not None:
             raise error
     if request.move:
@@ -138,6 +141,11 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
             if progress.done:
                 return
     raise PeerUnavailableError("the node exited before the drain finished", where=Where(peer=name))
+
+
+async def _set_pin(fleet: Fleet, level: Pin | None, pool: Pool, key: str, located: LocatedBlocks) -> int:
+    earlier = await find_earlier_batches(fleet, pool, located, key)
+    return await fleet.call(pool, api.PIN_PROMPT, PinPrompt(key, level, earlier))
 
 
 async def _evict_objects(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Operation) -> None:
