@@ -21,6 +21,7 @@ from kvferry.config import RouterConfig
 from kvferry.config.common import is_unset
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin import overview
+from kvferry.router.admin.adapter_warnings import list_adapter_warnings
 from kvferry.router.admin.audits import audit_prompt
 from kvferry.router.admin.control.explain import explain_request
 from kvferry.router.admin.control.fleet import Fleet, Member
@@ -119,6 +120,7 @@ class AdminService:
         self._config = config
         self._admission = admission
         self._vllm_monitors = backend.vllm.monitors
+        self._adapter_keepers = backend.vllm.adapters, backend.sglang.adapters
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self._health = HealthTracker(cluster, self.events)
         self.fleet.list_departed = self._health.list_gone
@@ -281,6 +283,8 @@ class AdminService:
         described = await overview.describe_members(members)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices, described)
         response.warnings.extend(self.traffic.list_warnings())
+        for keeper in self._adapter_keepers:
+            response.warnings.extend(list_adapter_warnings(keeper.list_failures()))
         response.warnings.sort(key=lambda each: (each.severity != "error", not each.affects_clients))
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)

@@ -42,11 +42,6 @@ REFUSALS = (
         hint="Close the request's connection, or use /inference/v1/abort_requests.",
     ),
     Refusal(
-        paths=("/adapters", "/adapters/{adapter_name}"),
-        why="it is SageMaker's way to manage the adapters of one instance",
-        hint="Use /v1/load_lora_adapter and /v1/unload_lora_adapter with an admin key.",
-    ),
-    Refusal(
         paths=("/docs", "/docs/oauth2-redirect", "/redoc"),
         why="the page would run third-party scripts on the dashboard's origin",
         hint="Read /openapi.json, or open the page on an instance.",

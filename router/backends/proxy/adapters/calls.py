@@ -20,7 +20,7 @@ CALL_SECONDS = 600.0
 """A load may download the adapter, and SGLang's unload waits for the adapter's requests."""
 
 SGLANG_KEY_VARIABLE = "SGLANG_ADMIN_API_KEY"
-"""SGLang's adapter routes take its admin key instead of its API key. Its own server and clients read this variable too."""
+"""SGLang's adapter and abort routes take its admin key instead of its API key. SGLang itself reads this variable too."""
 
 _LIST_SECONDS = 10.0
 _SERVER_ERRORS = tuple(range(500, 600))  # vLLM refuses an invalid adapter with 500.
@@ -29,6 +29,11 @@ _SERVER_ERRORS = tuple(range(500, 600))  # vLLM refuses an invalid adapter with 
 def get_path(engine: str, *, is_load: bool) -> str:
     path = LOAD_PATH if is_load else UNLOAD_PATH
     return f"/v1{path}" if engine == VLLM else path
+
+
+def get_sglang_admin_headers() -> dict[str, str]:
+    key = os.environ.get(SGLANG_KEY_VARIABLE, "").strip()
+    return {"authorization": f"Bearer {key}"} if key else {}
 
 
 async def send_order(monitor: ProxyMonitor, order: Order, headers: Mapping[str, str], *, replaces: bool = False) -> Result:
@@ -47,8 +52,8 @@ async def post(monitor: ProxyMonitor, body: bytes, headers: Mapping[str, str], *
     engine = monitor.instance.kv_format.engine
     path = get_path(engine, is_load=is_load)
     headers = {**headers, "content-type": "application/json"}
-    if engine == SGLANG and (admin_key := os.environ.get(SGLANG_KEY_VARIABLE, "").strip()):
-        headers["authorization"] = f"Bearer {admin_key}"
+    if engine == SGLANG:
+        headers |= get_sglang_admin_headers()
     try:
         async with running_timeout(CALL_SECONDS):
             with await client.open(path, headers, body, allowed=_SERVER_ERRORS) as response:

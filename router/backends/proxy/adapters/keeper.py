@@ -21,7 +21,7 @@ from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.adapters import MAX_ADAPTERS
 from kvferry.errors import NoWorkersError, Stage, Where
 from kvferry.router.backends.proxy.adapters import calls
-from kvferry.router.backends.proxy.adapters.plan import Order
+from kvferry.router.backends.proxy.adapters.plan import FailedRepair, Order
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
@@ -44,6 +44,7 @@ class _Repair:
     task: asyncio.Task[None] | None = None
     retry_seconds: float = 0.0
     retry_at: float = -math.inf
+    failure: str = ""  # Why the last attempt failed.
 
 
 @dataclass(slots=True)
@@ -94,6 +95,15 @@ class AdapterKeeper:
         ready = [each for name, each in self._monitors.items() if name in records and records[name].is_ready]
         return ready if model is None else [each for each in ready if model in each.instance.models]
 
+    def list_failures(self) -> list[FailedRepair]:
+        """Return the repairs of ready instances that have failed and are still needed."""
+        failures = []
+        for monitor in self.list_ready():
+            for name, repair in self._get_state(monitor).repairs.items():
+                if repair.failure and (order := self._find_unmet(monitor, name)):
+                    failures.append(FailedRepair(order, monitor.instance.label, repair.failure))
+        return failures
+
     @contextlib.asynccontextmanager
     async def hold(self, name: str) -> AsyncIterator[None]:
         """Pause all routers' repairs of an adapter, and this router's other calls for it, during an operator's call."""
@@ -129,7 +139,7 @@ class AdapterKeeper:
                 while pending and not self._is_servable(name):
                     _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         if lacking and self.is_wanted(name) and not self._is_servable(name):
-            hint = "Retry later. If an instance cannot load it, the router's log names the cause."
+            hint = "Retry later. If an instance cannot load it, the dashboard and the router's log name the cause."
             raise NoWorkersError(f"the adapter {name!r} is not loaded yet", where=Where(stage=Stage.ADMISSION), hint=hint)
 
     async def run(self) -> None:
@@ -217,32 +227,33 @@ class AdapterKeeper:
 
     async def _run_repair(self, monitor: ProxyMonitor, name: str, repair: _Repair) -> None:
         try:
-            has_succeeded = await self._repair(monitor, name)
+            repair.failure = await self._repair(monitor, name)
         except Exception:  # The router and the other repairs go on.
             log.exception("internal error while updating an adapter")
-            has_succeeded = False
+            repair.failure = "an internal error, which the router's log describes"
         repair.task = None
-        repair.retry_seconds = 0 if has_succeeded else double_delay(repair.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+        repair.retry_seconds = double_delay(repair.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS) if repair.failure else 0
         repair.retry_at = self._cluster.clock.now() + repair.retry_seconds
 
-    async def _repair(self, monitor: ProxyMonitor, name: str) -> bool:
+    async def _repair(self, monitor: ProxyMonitor, name: str) -> str:
+        """Return why the repair has failed, or an empty string."""
         headers = monitor.client.key.get_headers()
         await calls.refresh(monitor, headers)
         await self._cluster.shared.sync_now()  # The difference may be the work of a call to another router.
         order = self._find_unmet(monitor, name)
         if order is None:
-            return True
+            return ""
         was_listed = name in monitor.adapter_paths
         result = await calls.send_order(monitor, order, headers, replaces=True)
         has_old_content = order.is_loaded and was_listed and result.status != 200
         verb = "load" if order.is_loaded else "unload"
         if has_old_content or not order.is_met(monitor.adapter_paths):
             log.warning("cannot %s an adapter: %s", verb, shown(adapter=name, why=result.describe()))
-            return False
+            return result.describe()
         if self.get_order(name) == order:
             self._outdated.remove(_build_key(monitor, name))
         log.info("%sed an adapter: %s", verb, shown(adapter=name, instance=monitor.client.name))
-        return True
+        return ""
 
 
 def _build_key(monitor: ProxyMonitor, name: str) -> str:

@@ -47,6 +47,14 @@ class Result(NamedTuple):
         return f"{self.instance} returned HTTP {self.status}: {text}" if self.status else f"{self.instance}: {text}"
 
 
+class FailedRepair(NamedTuple):
+    """An order that the instance with the label ``instance`` has refused or not responded to, and still does not meet."""
+
+    order: Order
+    instance: str
+    why: str
+
+
 def choose_model(requested: object, bases: Mapping[str, str], owners: Collection[str], *, is_load: bool) -> str:
     """Return the base model of an adapter. Raises InvalidRequestError or UnknownModelError.
 

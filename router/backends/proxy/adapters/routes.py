@@ -21,7 +21,7 @@ from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
 from kvferry.router.api.errors import error_response, json_response, plain_error_response
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import bodies
-from kvferry.router.backends.proxy.adapters import calls
+from kvferry.router.backends.proxy.adapters import calls, sagemaker
 from kvferry.router.backends.proxy.adapters.plan import Order, Result, choose_model, choose_response
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
@@ -45,18 +45,38 @@ class AdapterRoutes:
 
     def create_routes(self) -> list[web.RouteDef]:
         engine = self._backend.engine
-        return [web.post(calls.get_path(engine, is_load=each), partial(self._serve, is_load=each)) for each in (True, False)]
+        routes = [web.post(calls.get_path(engine, is_load=each), partial(self._serve, is_load=each)) for each in (True, False)]
+        if engine == VLLM:
+            routes.append(web.post(sagemaker.LOAD_PATH, partial(self._serve_sagemaker, is_load=True)))
+            routes.append(web.delete(sagemaker.UNLOAD_PATH, partial(self._serve_sagemaker, is_load=False)))
+        return routes
 
     def close(self) -> None:
         for task in self._running:
             task.cancel()
 
     async def _serve(self, request: web.Request, *, is_load: bool) -> web.Response:
+        get_principal(request).require(KeyRole.ADMIN)
+        body = bodies.read(await _read_body(request))
+        return await self._run(request, body, is_load=is_load)
+
+    async def _serve_sagemaker(self, request: web.Request, *, is_load: bool) -> web.Response:
+        get_principal(request).require(KeyRole.ADMIN)
+        if is_load:
+            raw = await _read_body(request)
+            body = sagemaker.translate_load(bodies.read(raw) if raw else request.query)
+        else:
+            body = {"lora_name": request.match_info["adapter_name"]}
+        response = await self._run(request, body, is_load=is_load)
+        if response.status != 200:
+            return response
+        confirmation = sagemaker.confirm(body["lora_name"], request.headers, is_load=is_load)
+        return web.Response(body=confirmation, content_type="text/plain", charset="utf-8")
+
+    async def _run(self, request: web.Request, body: dict[str, Any], *, is_load: bool) -> web.Response:
         principal = get_principal(request)
-        principal.require(KeyRole.ADMIN)
         headers = dict(filter_headers(get_engine_headers(request)))
         headers.pop(VERSION_HEADER, None)
-        body = bodies.read(await request.clone(client_max_size=MAX_BODY_BYTES).read())
         # The call goes on if its client leaves, because the engines finish their parts too.
         task = asyncio.create_task(self._call_and_log(body, headers, principal.name, is_load=is_load))
         self._running.add(task)
@@ -167,7 +187,7 @@ class AdapterRoutes:
         engine = self._backend.engine
         engines = {each.engine for each in self._cluster.registry.known_models.values()}
         if engines and engine not in engines:
-            hint = "vLLM's adapter routes start with /v1, and SGLang's do not."
+            hint = "vLLM has /v1/load_lora_adapter and /adapters, and SGLang has /load_lora_adapter."
             raise NotFoundError(f"this route is for {engine}, which the fleet does not run", hint=hint)
         raise NoWorkersError("no instance of the adapter's model is ready", hint="See /ready, and retry.")
 
@@ -183,3 +203,7 @@ class AdapterRoutes:
             raise NotFoundError("the instances do not change adapters at run time", why=result.describe(), hint=hint)
         headers = {"content-type": result.content_type or "text/plain; charset=utf-8"}
         return web.Response(status=result.status, body=result.body, headers=headers)
+
+
+async def _read_body(request: web.Request) -> bytes:
+    return await request.clone(client_max_size=MAX_BODY_BYTES).read()

@@ -272,3 +272,42 @@ async def test_routers_that_share_redis_act_as_one(fleet, tmp_path):
     await fleet.start_router()
     await fleet.wait_for("first")
     assert fleet.read("retired") == [None, None]
+
+
+async def test_dashboard_warns_while_a_later_instance_cannot_load_an_adapter(fleet):
+    async def list_warnings():
+        cluster = (await fleet.router.http.post("/admin/api/GetCluster", json={}, headers=ADMIN)).json()
+        return [each for each in cluster["warnings"] if "adapter" in each["message"]]
+
+    async def is_resolved():
+        return not await list_warnings()
+
+    await fleet.start()
+    await fleet.load()
+    assert await is_resolved()
+    del fleet.files["/a"]
+    await fleet.add("d2")
+    await eventually(list_warnings, "the dashboard warns", 60)
+    [warning] = await list_warnings()
+    assert (warning["instance"], warning["model"]) == ("d2", "m")
+    assert all(each in warning["message"] for each in ("cannot load the adapter 'tuned'", "no such path"))
+    fleet.files["/a"] = "first"
+    await eventually(is_resolved, "the warning is gone", 60)
+
+
+@only_vllm
+async def test_sagemakers_routes_change_the_same_adapters_with_the_same_authority(fleet):
+    http = (await fleet.start()).http
+    body = {"name": "tuned", "src": "/a", "preload": True}
+    assert [each.status_code for each in (await http.post("/adapters", json=body), await http.delete("/adapters/a"))] == [401] * 2
+    for invalid, status in (({"src": "/none"}, 404), ({"name": ""}, 400), ({"src": None}, 400), ({"model": "other"}, 404)):
+        assert (await http.post("/adapters", json=body | invalid, headers=ADMIN)).status_code == status
+    response = await http.post("/adapters", json=body, headers=ADMIN)
+    assert (response.status_code, response.text) == (200, "Adapter tuned registered")
+    await fleet.add("d2")
+    await fleet.wait_for("first")
+    assert (await http.post("/adapters?name=second&src=/b", headers=ADMIN)).status_code == 200
+    assert fleet.read("second") == ["second"] * 3
+    response = await http.delete("/adapters/tuned", headers=ADMIN | {"X-Amzn-SageMaker-Adapter-Alias": "alias"})
+    assert (response.text, fleet.read()) == ("Adapter alias unregistered", [None] * 3)
+    assert (await http.delete("/adapters/tuned", headers=ADMIN)).status_code == 404
