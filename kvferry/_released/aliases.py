@@ -591,7 +591,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "add_keep_alives": "kvferry._released.router.keep_alive:add_keep_alives",
     },
     "kvferry.router.backends.vllm.bodies": {
-        "drop_billing_header": "kvferry.router.backends.proxy.prefixes.prompt_fields:drop_billing_header"
+        "drop_cache_ids": "kvferry._released.router.cache_ids:drop_cache_ids",
+        "drop_billing_header": "kvferry.router.backends.proxy.prefixes.prompt_fields:drop_billing_header",
     },
     "kvferry.router.backends.vllm.cache_feed": {
         "RecentBlocks": "kvferry.router.backends.proxy.prefixes.recent_blocks:RecentBlocks"

@@ -157,6 +157,12 @@ class Run(Generic[T]):
         return self._machine.awaits_handoff
 
     @property
+    def has_reached_decode(self) -> bool:
+        """Whether a decode instance may have generated output, which the router does not see unless the request streams."""
+        is_decoding = self._machine.state is State.DECODING and not self.awaits_handoff
+        return is_decoding or self.has_output or self.is_moving
+
+    @property
     def may_move(self) -> bool:
         """Whether the request can migrate to another instance: it is decoding, not yet migrating, and not pinned in place."""
         is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)

@@ -1,20 +1,22 @@
-"""The router removes a field only where the engine would act on it. Elsewhere, the same name is the user's data."""
+"""The router edits a field only where the engine would act on it. Elsewhere, the same name is the user's data."""
 
 import json
 
 import pytest
 
+from kvferry.errors import InvalidRequestError
 from kvferry.router.backends.proxy.bodies import read, splice
 from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.vllm.media_ids import scope_media_ids
 
 IMAGE = {"type": "image_url", "image_url": {"url": "data:,"}}
 RECORD = {"uuid": "mine", "kv_transfer_params": "mine", "content": [{"uuid": "mine"}], "output": {"uuid": "mine"}}
 
 
-def sanitize(body):
+def sanitize(body, tenant="acme"):
     parsed = read(bytearray(json.dumps(body).encode()))
     bodies.drop_transfer_params(parsed)
-    bodies.drop_cache_ids(parsed)
+    scope_media_ids(parsed, tenant)
     return json.loads(bytes(splice(parsed)))
 
 
@@ -56,5 +58,24 @@ def test_sanitizing_keeps_uuid_fields_in_user_data_such_as_tool_arguments(paddin
     ],
     ids=["chat", "batch", "reasoning", "tool result", "rerank", "score", "generate"],
 )
-def test_sanitizing_removes_the_client_supplied_uuid_of_every_content_part(build, padding):
-    assert sanitize(build(IMAGE | padding | {"uuid": "theirs"})) == build(IMAGE | padding)
+def test_uuid_of_every_content_part_is_scoped_to_its_tenant(build, padding):
+    part = IMAGE | padding | {'a"uuid': "mine"}
+    body = build(part | {"uuid": "cat"})
+    assert sanitize(body) == build(part | {"uuid": scope("cat", "acme")})
+    assert sanitize(build(part | {"uuid": None})) == build(part | {"uuid": None})
+    with pytest.raises(InvalidRequestError, match="uuid: must be a string"):
+        sanitize(build(part | {"uuid": 7}))
+    released = read(bytearray(json.dumps(body).encode()))
+    bodies.drop_cache_ids(released)
+    assert json.loads(bytes(splice(released))) == build(part)
+
+
+def scope(uuid, tenant):
+    return sanitize({"content_parts": [{"uuid": uuid}]}, tenant)["content_parts"][0]["uuid"]
+
+
+def test_no_tenant_can_spell_the_media_id_of_another():
+    theirs = scope("cat", "acme")
+    attempts = [scope(uuid, tenant) for uuid in ("cat", theirs) for tenant in ("", "other", "acme-")]
+    assert len({"cat", theirs, *attempts}) == 8
+    assert scope("dog", "acme") != theirs

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from pydantic_core import from_json, to_json
@@ -20,6 +20,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.audit.marks import Sampler
+from kvferry.router.backends.proxy.aborts.tracker import AbortTracker
 from kvferry.router.backends.proxy.adapters.keeper import AdapterKeeper
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
@@ -64,6 +65,7 @@ class ProxyBackend(ABC, Generic[M]):
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
         self.adapters = AdapterKeeper(cluster, self.engine, self.monitors)
+        self.aborts = AbortTracker(cluster, self.engine, self._send_abort)
         self.sampler: Sampler | None = None
         self.mover = Mover(cluster, self.monitors)
         self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
@@ -276,6 +278,18 @@ class ProxyBackend(ABC, Generic[M]):
             self._names[url] = client.name
             self.monitors[client.name] = self._create_monitor(client, role)
         return self.monitors[self._names[url]]
+
+    async def _send_abort(self, name: str, ids: Collection[str], headers: Mapping[str, str]) -> bool:
+        """Abort requests on an instance, and return whether it has accepted that. Raises KvferryError."""
+        monitor = self.monitors.get(name)
+        if monitor is None:
+            return False
+        key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
+        return await self._abort_at(monitor.client, ids, {"content-type": "application/json", **key})
+
+    async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
+        """Call the engine's own route, if it has one."""
+        return False
 
     @abstractmethod
     def _create_monitor(self, client: Client, role: Role) -> M: ...

@@ -6,17 +6,20 @@ import asyncio
 import contextlib
 import random
 import re
+import time
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any
 
 from aiohttp import web
 
-from kvferry.errors import InvalidRequestError, ProtocolError
+from kvferry.errors import InvalidRequestError, ProtocolError, Reason
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.failures import find_error_event
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
+from kvferry.router.backends.proxy.aborts.responses import build_aborted
+from kvferry.router.backends.proxy.aborts.tracker import OpenRequest
 from kvferry.router.backends.proxy.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
 from kvferry.router.backends.proxy.keep_alive import KeepAlive
@@ -63,7 +66,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     if sampler := request.sampler:
         sampler.start(request)
     try:
-        await _relay(request, exchange, edited)
+        await _relay_until_aborted(request, exchange, edited)
     except (InvalidRequestError, EngineError, EngineTimeoutError) as error:
         if request.refusal is None:
             raise
@@ -99,7 +102,49 @@ def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
     return headers
 
 
-async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None) -> None:
+async def _relay_until_aborted(
+    request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None
+) -> None:
+    call = request.call
+    tenant = exchange.parsed_tenant.name if exchange.parsed_tenant else ""
+    scope = asyncio.timeout(None)
+    tracked = OpenRequest(request.run, call.names, tenant, exchange.arrived, call.headers, scope)
+    if not call.needs_prefill:
+        await _relay(request, exchange, edited, tracked)
+        return
+    try:
+        async with scope:
+            request.aborts.add(tracked)
+            try:
+                await _relay(request, exchange, edited, tracked)
+            finally:
+                request.aborts.remove(tracked)
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        await _report_abort(request, exchange)
+
+
+async def _report_abort(request: ProxyRequest[Any], exchange: Exchange) -> None:
+    """Respond to a request that the router has aborted as an engine would. Raises InvalidRequestError if that is impossible."""
+    call = request.call
+    id_ = next(iter(call.names.ids), call.names.stem[:-1] or exchange.id)
+    has_sent_output = request.native is not None
+    output = None if has_sent_output else build_aborted(call.path, call.body, id_, request.model, int(time.time()))
+    request.refusal = None
+    if output is None:
+        raise InvalidRequestError("the request was aborted by its ID")
+    if not is_set(call.body, "stream"):
+        exchange.respond(web.Response(body=output, content_type="application/json"), Reason.CANCELLED.value)
+        return
+    if not exchange.response.prepared:
+        await exchange.start_stream()
+    await exchange.send(output)
+
+
+async def _relay(
+    request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None, tracked: OpenRequest
+) -> None:
     body = b""
 
     def note_sent(events: bytes) -> None:
@@ -113,6 +158,8 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
             keep_alive.is_paused = True
             if request.native is None and request.call.path in _GENERATING_PATHS:
                 _note_response_id(request, output)
+                if request.is_stream and not request.call.names.stem:
+                    request.aborts.note_response_id(tracked, request.run.response_id)
             if not request.is_stream:
                 body = output
                 continue

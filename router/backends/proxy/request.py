@@ -13,6 +13,7 @@ from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
 from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.base import Attempt
+from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.backends.proxy.failover.dialect import Dialect
@@ -54,6 +55,7 @@ class Call:
         retention_seconds: How long the client wants the KV store to keep the prefix, if it says so.
         folds: Takes the bulk of a large response or event, until the exchange sends it.
         audit: Set if the instances are to sketch its KV.
+        names: The IDs by which it can be aborted.
     """
 
     path: str
@@ -67,6 +69,7 @@ class Call:
     retention_seconds: float | None = None
     folds: Folds | None = None
     audit: Mark | None = None
+    names: Names = Names()  # noqa: RUF009 - it is immutable
 
     @property
     def needs_prefill(self) -> bool:
@@ -128,6 +131,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._ranks: Mapping[str, int] = {}  # The data-parallel rank of the latest attempt on each instance.
         self._backend = backend
         self.sampler = backend.sampler
+        self.aborts = backend.aborts
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
         has_adapter = isinstance(adapter, str) and backend.engine == SGLANG and backend.cluster.registry.is_known_model(adapter)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from kvferry.config import RouterConfig
+from kvferry.router.backends.proxy.adapters.calls import get_sglang_admin_headers
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
@@ -16,6 +18,8 @@ from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.types import Role
 
 __all__ = ["SglangBackend"]
+
+ABORT_PATH = "/abort_request"
 
 _SUSPENSION_SECONDS = 3.0
 _MAX_FREE_NAMES = 1024
@@ -73,6 +77,13 @@ class SglangBackend(ProxyBackend[Monitor]):
             self._free_names.clear()
         self._free_names.add(hash(name))
         return only
+
+    async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
+        for rid in ids:
+            status, _ = await client.fetch(ABORT_PATH, headers | get_sglang_admin_headers(), write({"rid": rid}))
+            if status != 200:
+                return False
+        return True
 
     def _forget(self, name: str) -> None:
         super()._forget(name)

@@ -11,12 +11,13 @@ from kvferry.errors import InvalidRequestError
 from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.bodies import parse, read, write
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.raw import release
 from kvferry.router.backends.proxy.request import Call
-from kvferry.router.backends.sglang import bodies, health, samples, token_outputs
-from kvferry.router.backends.sglang.backend import SglangBackend
+from kvferry.router.backends.sglang import abort_route, bodies, health, samples, token_outputs
+from kvferry.router.backends.sglang.backend import ABORT_PATH, SglangBackend
 from kvferry.router.backends.sglang.fanout import Fanout
 from kvferry.router.backends.sglang.named_ranks import RANK
 from kvferry.router.backends.sglang.request import SCORING_PATHS, SPLIT_PATHS, SglangRequest
@@ -39,6 +40,7 @@ def create(backend: SglangBackend) -> list[Endpoint]:
         *(Endpoint(path, partial(_get_info, backend, path), "GET") for path in _INFO_PATHS),
         *(Endpoint(path, partial(_proxy, backend, path), "PUT") for path in ("/generate", "/v1/rerank")),
         Endpoint("/invocations", partial(_invoke, backend)),
+        Endpoint(ABORT_PATH, partial(abort_route.abort, backend)),
         Endpoint("/health_generate", partial(health.serve_health_generate, backend), "GET"),
         Endpoint("/ping", partial(health.serve_ping, backend), "GET"),
     ]
@@ -55,8 +57,9 @@ async def _invoke(backend: SglangBackend, exchange: Exchange, raw: bytes) -> Non
 
 async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     relay.adopt_request_id(exchange)
-    divided = await offload(len(raw), _parse, path, exchange, raw)
+    divided, names = await offload(len(raw), _parse, path, exchange, raw)
     call = Call(path, _build_headers(exchange) | {"content-type": "application/json"}, divided[0], len(raw), folds=exchange.folds)
+    call.names = names
 
     def create_request(index: int) -> SglangRequest:
         # A sample that had to wait for others gets the whole idle timeout.
@@ -77,10 +80,12 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
         release(call.body)
 
 
-def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]:
-    """Return the body of each sample. This may run in a thread."""
+def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[list[Mapping[str, Any]], Names]:
+    """Return the body of each sample, and the request's IDs. This may run in a thread."""
     body = read(raw)
-    bodies.sanitize(body, is_confined=exchange.principal.tenant is not None)
+    names = abort_route.name_request(path, body)
+    is_confined = exchange.principal.tenant is not None
+    bodies.sanitize(body, is_confined=is_confined)
     token_outputs.check(path, body)
     if RANK_HEADER in exchange.headers and path in SPLIT_PATHS:  # As a header, it would override the field on both instances.
         body[RANK] = exchange.headers[RANK_HEADER]
@@ -91,7 +96,8 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]
         raise InvalidRequestError(f"{path} does not support namespaces", why=why, hint=hint, field="cache_salt")
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
-    return samples.split(path, body)
+    divided = samples.split(path, body)
+    return divided, names._replace(are_passed_on=not is_confined and len(divided) == 1)
 
 
 async def _get_info(backend: SglangBackend, path: str, exchange: Exchange, _: bytes) -> None:

@@ -49,11 +49,6 @@ REFUSALS = (
         hint=f"{ASK_EACH_INSTANCE} To start from a cold cache in the whole fleet, use a new cache_salt.",
     ),
     Refusal(
-        paths=("/abort_request",),
-        why="SGLang does not check whose request an ID names, and does not know the requests that wait in a router",
-        hint="Close the request's connection, which aborts it wherever it is.",
-    ),
-    Refusal(
         paths=("/open_session", "/close_session", "/v1/responses/{id}", "/v1/responses/{id}/cancel"),
         why="SGLang's prefill and decode instances share no sessions, and store no responses",
         hint="Send the whole conversation in each request; its prefix is cached.",

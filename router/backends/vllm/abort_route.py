@@ -1,49 +1,48 @@
-"""Passes an abort by request ID to all decode instances, because the request may be another router's or may have moved."""
+"""Serves vLLM's abort by request ID, and derives the IDs that vLLM gives a request's prompts."""
 
 from __future__ import annotations
 
-from aiohttp import web
+from collections.abc import Mapping
+from typing import Any
 
-from kvferry.common.pacing import gather_paced
-from kvferry.errors import NoWorkersError, PeerUnavailableError
-from kvferry.router.api.auth import AccessError
+from aiohttp import web
+from msgspec import Struct
+
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.aborts import calls
+from kvferry.router.backends.proxy.aborts.names import Names, count_prompts
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.monitor import Monitor
-from kvferry.router.fleet.lag import running_timeout
 
-PATH = "/inference/v1/abort_requests"
+# What vLLM puts before the client's ID, on the routes with one prompt and on those where it appends each prompt's index.
+_PREFIXES = {"/v1/chat/completions": "chatcmpl", "/v1/messages": "chatcmpl", "/inference/v1/generate": "generate-tokens"}
+_NUMBERED_PREFIXES = {"/v1/completions": "cmpl", "/v1/embeddings": "embd", "/pooling": "pooling", "/classify": "classify"}
 
-_CALL_SECONDS = 10.0
-_MAX_NAMED = 16
+
+class _Call(Struct):
+    request_ids: str | tuple[str, ...]
+
+
+def name_request(path: str, headers: Mapping[str, str], body: Mapping[str, Any]) -> Names:
+    """Return the IDs of a request with the headers and the body that the engines get."""
+    base = headers.get("x-request-id") or body.get("request_id")
+    if path in _PREFIXES:
+        return Names((f"{_PREFIXES[path]}-{base}",))
+    if path in _NUMBERED_PREFIXES:
+        return Names(stem=f"{_NUMBERED_PREFIXES[path]}-{base}-", num_prompts=count_prompts(body, "prompt", "input"))
+    if path == "/v1/chat/completions/batch":
+        messages = body.get("messages")
+        return Names(stem=f"chatcmpl-{base}_", num_prompts=len(messages) if isinstance(messages, list) else None)
+    if path == "/v1/responses" and isinstance(chosen := body.get("request_id"), str):
+        return Names(stem=f"{chosen}_", num_prompts=1)
+    return Names()
 
 
 async def abort(backend: VllmBackend, exchange: Exchange, raw: bytes) -> None:
-    """Respond as the engines do. Raises PeerUnavailableError if a ready instance did not get the call."""
-    if exchange.principal.tenant is not None:
-        why = "vLLM does not check whose request an ID names"
-        raise AccessError(403, f"a tenant's key cannot abort by ID, because {why}; close the request's connection instead")
-    headers = relay.build_headers(exchange)
-    body = bytes(raw)
-    responses: list[tuple[int, bytes]] = []
-    missed: list[str] = []
-
-    async def send(monitor: Monitor) -> None:
-        try:
-            async with running_timeout(_CALL_SECONDS):
-                responses.append(await monitor.client.fetch(PATH, headers, body))
-        except (TimeoutError, PeerUnavailableError):
-            record = backend.cluster.registry.records.get(monitor.client.name)
-            if record and record.is_ready:
-                missed.append(monitor.client.name)
-
-    await gather_paced(send, [each for each in backend.monitors.values() if each.instance.role.decodes])
-    if missed:
-        why = f"no response from {', '.join(missed[:_MAX_NAMED])}"
-        raise PeerUnavailableError("the abort did not reach every instance", why=why, hint="Repeat the call.")
-    if not responses:
-        raise NoWorkersError("no decode instance is available", hint="See /ready.")
-    status, answer = min(responses)  # Another model's instances may not have the route.
-    response = web.Response(status=status, body=answer or None, content_type="application/json" if answer else None)
-    exchange.respond(response, "ok" if status == 200 else "refused")
+    ids = calls.read_body(raw, _Call).request_ids
+    order = calls.build_order(backend, exchange, (ids,) if isinstance(ids, str) else ids)
+    if order.tenant is None:
+        await calls.broadcast(backend, exchange, order, relay.build_headers(exchange), raw)
+    elif not await calls.refuse_without_engine_key(backend, exchange):
+        await backend.aborts.abort(order)
+        exchange.respond(web.Response())

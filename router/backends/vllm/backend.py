@@ -17,6 +17,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
@@ -33,6 +34,8 @@ from kvferry.types import RequestId, Role
 __all__ = ["VllmBackend"]
 
 log = logging.getLogger(__name__)
+
+ABORT_PATH = "/inference/v1/abort_requests"
 
 _DECLINE_SECONDS = 2.0
 # A request that is queued for longer is dispatched after its prefill.
@@ -146,6 +149,10 @@ class VllmBackend(ProxyBackend[Monitor]):
         name, addresses = keepers(params)
         for address in dict.fromkeys(addresses):
             _ = self.cluster.spawn(_decline(name, address))
+
+    async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
+        status, _ = await client.fetch(ABORT_PATH, headers, write({"request_ids": list(ids)}))
+        return status == 200
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(client, role, self.cluster, self._stall_seconds)

@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.errors import InvalidRequestError
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
@@ -16,7 +15,6 @@ from kvferry.types import RequestId
 
 __all__ = [
     "DIALECT",
-    "drop_cache_ids",
     "drop_transfer_params",
     "find_aggregation_reason",
     "for_decode",
@@ -69,13 +67,6 @@ _AGGREGATION_FIELDS = frozenset(
     {"sampling_params", "prompt", "prompt_embeds", "n", "best_of", "use_beam_search"}
     | {"echo", "prompt_logprobs", "prompt_logprob_token_ids", "background", "previous_response_id"}
 )
-# The fields of a message, a tool result or a document to score from which vLLM reads content parts.
-_PART_FIELDS = ("content", "output", "reasoning")
-# vLLM reads no content parts from these, nor from *args. Any other field may hold them on one of its routes, now or later.
-_DATA_FIELDS = (
-    *("prompt", "token_ids", "metadata", "tools", "response_format", "structured_outputs", "sampling_params"),
-    *("state", "questions", "data"),
-)
 
 
 def is_transfer_field(name: str) -> bool:
@@ -109,18 +100,6 @@ def get_prompt_ids(body: Mapping[str, Any]) -> Any:
     """Return the unchecked token IDs with which the client replaces its conversation, or None."""
     params = body.get("kv_transfer_params")
     return params.get("prompt_token_ids") if isinstance(params, dict) else None
-
-
-def drop_cache_ids(body: dict[str, Any]) -> None:
-    """Remove the client-chosen IDs of media. vLLM does not salt them, so they could be another tenant's.
-
-    Such an ID is the ``uuid`` of a content part. Anywhere else, as in a message, a document or a schema, that is the user's data.
-    """
-    for name, value in body.items():
-        if name not in _DATA_FIELDS and not name.endswith("args"):
-            _drop_field(value, "uuid", () if name == "content_parts" else _PART_FIELDS)
-    if body.get("features"):
-        raise InvalidRequestError("features: needs an API key that is not confined to a tenant", field="features")
 
 
 def has_several_prompts(body: Mapping[str, Any], *, splits_samples: bool = False) -> bool:
@@ -210,20 +189,6 @@ def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> Out
     rest = {**body}
     rest.pop("kv_transfer_params", None)
     return splice({**rest, "kv_transfer_params": params} if params else rest)
-
-
-def _drop_field(value: object, name: str, through: tuple[str, ...]) -> None:
-    """Do what :meth:`Raw.drop` does, whether or not the value was parsed."""
-    pending = [value]
-    while pending:
-        if isinstance(item := pending.pop(), list):
-            pending += item
-        elif isinstance(item, Raw):
-            item.drop(name, through)
-        elif isinstance(item, dict) and through:
-            _drop_field([*map(item.get, through)], name, ())
-        elif isinstance(item, dict):
-            item.pop(name, None)
 
 
 def _get_sampling(body: Mapping[str, Any]) -> dict[str, Any]:

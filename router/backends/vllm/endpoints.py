@@ -20,12 +20,13 @@ from kvferry.router.backends.vllm import (
     bodies,
     forms,
     invocations,
+    media_ids,
     realtime,
     reserved_fields,
     response_ids,
     stored_responses,
 )
-from kvferry.router.backends.vllm.backend import VllmBackend
+from kvferry.router.backends.vllm.backend import ABORT_PATH, VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
 
@@ -59,7 +60,7 @@ def create(backend: VllmBackend) -> list[Endpoint]:
     return [
         *proxied,
         Endpoint("/ping", partial(_proxy, backend, "/ping")),
-        Endpoint(abort_route.PATH, partial(abort_route.abort, backend)),
+        Endpoint(ABORT_PATH, partial(abort_route.abort, backend)),
         Endpoint("/load", partial(_get_load, backend), "GET"),
         Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET"),
     ]
@@ -86,6 +87,7 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     elif path == "/v1/responses":
         call.owner = await stored_responses.find_owner(backend, call.body.get("previous_response_id"), call.headers)
     call.folds = exchange.folds
+    call.names = abort_route.name_request(call.path, call.headers, call.body)
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     try:
         await relay.serve(request, exchange)
@@ -124,7 +126,9 @@ def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> C
         body["cache_salt"] = tenant.vllm_salt
     is_confined = exchange.principal.tenant is not None
     if is_confined:
-        bodies.drop_cache_ids(body)
+        media_ids.refuse_features(body)
+    if is_confined or tenant.name:
+        media_ids.scope_media_ids(body, tenant.name)
     if path == "/v1/responses":
         if isinstance(previous := body.get("previous_response_id"), str):
             _check_owner(tenant.name, previous, "previous_response_id")

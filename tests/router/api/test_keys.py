@@ -117,14 +117,18 @@ async def test_namespace_header_accepts_a_non_ascii_tenant_name_in_utf8_or_latin
         assert router.prefill[0].asked[-1].body["cache_salt"] == "münchen"
 
 
-async def test_media_uuids_and_request_ids_from_a_tenants_client_do_not_reach_the_engine(router):
+async def test_tenants_media_uuid_is_scoped_to_it_and_its_response_id_is_refused(router):
     image = {"type": "image_url", "image_url": {"url": "data:,"}}
     body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}]}
     refused = await router.http.post("/v1/responses", json=body | {"request_id": "resp_theirs"}, headers=bearer("acme"))
     assert refused.status_code == 400
-    await router.http.post("/v1/responses", json=body, headers=bearer("acme"))
-    assert router.decode[0].asked[-1].body["input"][0]["content"] == [image]
-    assert "theirs" not in repr(router.decode[0].asked)
+    uuids = []
+    for headers in (bearer("acme"), bearer("gateway") | {"x-kvferry-namespace": "acme"}, bearer("star")):
+        await router.http.post("/v1/responses", json=body, headers=headers)
+        assert router.prefill[0].asked[-1].body["input"] == router.decode[0].asked[-1].body["input"]
+        uuids.append(router.decode[0].asked[-1].body["input"][0]["content"][0]["uuid"])
+    assert uuids[0] == uuids[1] != uuids[2]
+    assert "theirs" not in uuids
     await router.http.post("/v1/responses", json=body, headers=bearer("gateway"))
     assert router.decode[0].asked[-1].body["input"] == body["input"]
 

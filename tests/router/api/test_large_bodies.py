@@ -14,6 +14,7 @@ from kvferry.router.backends.sglang import bodies as sglang
 from kvferry.router.backends.sglang import samples
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput
 from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.vllm.media_ids import scope_media_ids
 from kvferry.router.backends.vllm.retention import read_retention
 from kvferry.transfer import native
 
@@ -88,6 +89,10 @@ def test_escaped_or_duplicate_json_keys_cannot_bypass_request_sanitizing():
     sent = bytes(splice(body))
     assert b"EVIL" not in sent
     assert (json.loads(sent)["cache_salt"], json.loads(sent)["messages"][0]["content"]) == ("a", [[{"text": '"uuid":1\\'}]])
+
+    body = read(rb'{"messages":[{"content":[{"uuid":"EVIL","\u0075uid" : "EVIL"}],"pad":"%b"}]}' % LONG.encode())
+    scope_media_ids(body, "a")
+    assert b'"EVIL"' not in bytes(splice(body))
 
     body = read(rb'{"text":"%b","bootstrap_r\u006fom":"EVIL","r\u0069d":"EVIL","rid":"EVIL"}' % LONG.encode())
     sglang.sanitize(body, is_confined=True)
