@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvferry.router.admission import controller
+from kvferry.router.admission import capacity
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import REQUEST, vllm_cluster
 
@@ -52,7 +52,7 @@ async def test_retry_after_follows_the_duration_of_recent_requests(max_queue, du
 
 
 async def test_small_prompts_do_not_starve_one_that_needs_the_whole_pool(nodes, monkeypatch):
-    monkeypatch.setattr(controller, "_STARVATION_SECONDS", 0.1)
+    monkeypatch.setattr(capacity, "_STARVATION_SECONDS", 0.1)
     prefill, decode = nodes
     prefill.script.prefill_seconds = 0.5
     decode.layout = replace(decode.layout, blocks=32)
