@@ -40,8 +40,7 @@ _PROMPT_DETAILS = b'"prompt_tokens_details":{'  # With continuous_usage_stats, a
 
 def adopt_request_id(exchange: Exchange) -> None:
     """Use the client's ``x-request-id`` if it is safe to log."""
-    if _LOGGABLE.fullmatch(given := exchange.headers.get("x-request-id", "")):
-        exchange.id = given
+    exchange.adopt_request_id()
 
 
 async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None = None) -> None:
