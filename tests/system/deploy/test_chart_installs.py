@@ -8,7 +8,8 @@ from tests.support import released
 from tests.system.deploy.helm import HelmError, decode, list_pod_templates
 from tests.system.deploy.test_chart import ALL_VALUES, NIXL
 
-RELEASED_VALUES = "tests/deploy/all-values.yaml"  # The path in the released commits.
+# The file has moved between releases, so this is a Git pathspec.
+RELEASED_VALUES = ":(glob)tests/**/deploy/all-values.yaml"
 STORE = {"storeBytes": "1Gi", "diskBytes": "16Gi", "diskVolume": {"persistent": True, "storageClass": "local-nvme"}}
 MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monitoring:9090"}
 
@@ -30,7 +31,8 @@ def released_chart(tmp_path_factory, request):
     ],
 )
 def test_chart_of_an_earlier_release_upgrades_in_place(apiserver, released_chart, case, flags):
-    everything = yaml.safe_load((released_chart.parents[1] / RELEASED_VALUES).read_text())
+    [values_file] = released_chart.parents[1].glob("tests/**/all-values.yaml")
+    everything = yaml.safe_load(values_file.read_text())
     values = {"defaults": {}, "sglang": {"engine": {"kind": "sglang"}}, "everything": everything}[case]
     namespace = apiserver.create_namespace("privileged")
     apiserver.install(namespace, values, *(flag for flag in flags if "server-side" in flag), chart=released_chart)
