@@ -8,6 +8,7 @@ from statistics import fmean
 
 import numpy as np
 
+from kvferry.sim.model.engine import Gap
 from kvferry.sim.model.spec import Request
 
 __all__ = ["Objectives", "Outcome", "Summary", "summarize"]
@@ -51,6 +52,7 @@ class Summary:
         unserved: Fraction that was refused or never finished.
         local: Fraction that a decode instance prefilled.
         hit_ratio: Fraction of the served prompt tokens that came from a cache or a store.
+        gap_p99: Of the time between two consecutive tokens of a response. A mean TPOT hides stalls.
     """
 
     goodput: float = 0.0
@@ -63,11 +65,16 @@ class Summary:
     tpot_p50: float | None = None
     tpot_p99: float | None = None
     latency_mean: float | None = None
+    gap_p99: float | None = None
 
 
-def summarize(outcomes: Sequence[Outcome | None], objectives: Objectives) -> Summary:
+def count_warmup(num_requests: int) -> int:
+    return int(_WARMUP_FRACTION * num_requests)
+
+
+def summarize(outcomes: Sequence[Outcome | None], objectives: Objectives, gaps: Sequence[Gap] = ()) -> Summary:
     """Summarize requests in arrival order, where None is an unserved one. The first fifth only warms caches and estimates."""
-    measured = outcomes[int(_WARMUP_FRACTION * len(outcomes)) :]
+    measured = outcomes[count_warmup(len(outcomes)) :]
     if not (served := [each for each in measured if each]):
         return Summary()
     ttfts = [each.ttft for each in served]
@@ -84,4 +91,14 @@ def summarize(outcomes: Sequence[Outcome | None], objectives: Objectives) -> Sum
         tpot_p50=float(np.median(tpots)),
         tpot_p99=float(np.percentile(tpots, 99)),
         latency_mean=fmean(each.latency for each in served),
+        gap_p99=_find_gap_p99([each for each in gaps if each.ended_at >= served[0].request.seconds]),
     )
+
+
+def _find_gap_p99(gaps: Sequence[Gap]) -> float | None:
+    num_above = 0.01 * sum(each.num_tokens for each in gaps)
+    for gap in sorted(gaps, key=lambda each: each.seconds, reverse=True):
+        num_above -= gap.num_tokens
+        if num_above < 0:
+            return gap.seconds
+    return None

@@ -5,6 +5,7 @@ This module stands in for the router's HTTP backends. It gives the scheduler onl
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import ChainMap
 from collections.abc import Generator, Sequence
@@ -19,6 +20,7 @@ from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
@@ -28,12 +30,13 @@ from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.admission import Gate
 from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.model.cluster import Cluster, Handoff
-from kvferry.sim.model.engine import Job
+from kvferry.sim.model.engine import Engine, Gap, Job
 from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.moves import Mover
 from kvferry.sim.policies import JOINT_REMOTE, create_policy
+from kvferry.sim.referee import Referee
 from kvferry.sim.results import Objectives, Outcome
 from kvferry.sim.workload import TOKEN_CHARS, render_prompt
-from kvferry.types import Role
 
 __all__ = ["Routing", "Simulation"]
 
@@ -69,15 +72,29 @@ class Simulation:
         for router in self._routers:
             router.connect([each for each in self._routers if each is not router])
         self.scheduler = self._routers[0].scheduler
+        self._objectives = routing.objectives
+        self._first_tokens = ChainMap(*(router.first_tokens for router in self._routers))
         self._balancer = Random(routing.seed)
 
-    def run(self, requests: Sequence[Request]) -> list[Outcome | None]:
-        """Serve requests that are in arrival order, and return their outcomes. None stands for an unserved request."""
+    @property
+    def gaps(self) -> list[Gap]:
+        return [gap for engine in self.cluster.engines.values() for gap in engine.gaps]
+
+    def run(self, requests: Sequence[Request], min_goodput: float = 0.0) -> list[Outcome | None]:
+        """Serve requests that are in arrival order, and return their outcomes. None stands for an unserved request.
+
+        The run ends early once it cannot reach ``min_goodput``.
+        """
         for number, router in enumerate(self._routers):
             self._env.process(self._scrape(router, _SCRAPE_SECONDS * number / len(self._routers), requests))
         self._env.process(self._arrive(requests))
-        self._env.run()
         outcomes = ChainMap(*(router.outcomes for router in self._routers))
+        referee = Referee(requests, self._objectives, min_goodput)
+        env = self._env
+        while env.peek() < math.inf and not referee.has_failed(self._first_tokens, outcomes, env.now):
+            checked_at = env.peek() + _SCRAPE_SECONDS
+            while env.peek() < checked_at:
+                env.step()
         return [outcomes.get(each.number) for each in requests]
 
     def _arrive(self, requests: Sequence[Request]) -> Generator[Event, Any, None]:
@@ -95,7 +112,7 @@ class Simulation:
         while True:
             router.scrape()
             num_arrived = bisect_right(arrivals, env.now)
-            if any(each.num_waiting for each in self._routers):
+            if any(each.num_waiting or each.mover.has_streams for each in self._routers):
                 num_periods = 1.0
             elif num_arrived < len(arrivals):
                 num_periods = max(1.0, (arrivals[num_arrived] - env.now) // _SCRAPE_SECONDS)
@@ -110,6 +127,7 @@ class _Router:
     def __init__(self, cluster: Cluster, routing: Routing, policy: PlacementPolicy | None, number: int) -> None:
         self.cluster = cluster
         self.outcomes: dict[int, Outcome] = {}
+        self.first_tokens: dict[int, float] = {}  # The TTFT of each request that has one.
         self.num_waiting = 0
         self._env = cluster.env
         self._spec = cluster.spec
@@ -119,7 +137,9 @@ class _Router:
         self._history = None if routing.policy == "load" else RoutingHistory()
         self._overlap = Overlap()
         self._rng = Random(routing.seed + (number << 32))
+        self.mover = Mover(cluster, self.scheduler, self._rng, routing.num_routers)
         self._controller = self._create_controller()
+        self._controller.num_routers = routing.num_routers
         self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._controller)
         self._usage: dict[str, float] = {}  # Of each KV cache, at the last scrape.
         self._peers: Sequence[_Router] = ()
@@ -163,10 +183,16 @@ class _Router:
 
     def scrape(self) -> None:
         for name, engine in self.cluster.engines.items():
-            self._usage[name] = engine.cache.num_used_tokens / engine.spec.kv_tokens
+            num_used = engine.num_used_tokens
+            self._usage[name] = num_used / engine.spec.kv_tokens
+            if record := self.scheduler.registry.records.get(name):
+                record.backlog.used_tokens = num_used
+                record.batch.update(_report_batch(engine, self._usage[name]), self._env.now)
             self.scheduler.report_engine_load(
                 name, engine.num_running + len(engine.waiting), self._env.now, engine.spec.kv_tokens
             )
+        self.scheduler.pools.update(self._env.now)
+        self.mover.sweep()
 
     def admit(self, request: Request) -> Generator[Event, Any, None]:
         is_exact = self._routing.has_kv_events and self._routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
@@ -193,16 +219,18 @@ class _Router:
             handoff = self.cluster.create_handoff(is_bootstrapped=self._routing.dispatch is Dispatch.SGLANG)
             prefill = self.cluster.prefill(flight.pair.prefill.name, request, handoff, may_fetch=flight.fetch)
             yield from self._wait_for_turn(flight, prefill, env.process(self._await_prefill(flight, prefill, handoff)))
-        decode = self.cluster.decode(flight.pair.decode.name, request, handoff)
+        decode = self.cluster.decode(flight.pair.decode.name, request, handoff, may_fetch=flight.fetch)
         yield decode.first_token
         ttft = env.now - request.seconds
+        self.first_tokens[request.number] = ttft
+        num_cached = (prefill or decode).num_cached
         flight.first_token(env.now)
         if handoff:
             nbytes = handoff.num_tokens * self._spec.engine.kv_bytes_per_token
             flight.transfer_done(env.now, request.num_prompt_tokens, nbytes, handoff.transfer_seconds, handoff.tail_seconds)
+        self.mover.add(decode, flight)
         yield decode.finished
-        flight.finish(env.now, request.num_output_tokens)
-        num_cached = (prefill or decode).num_cached
+        self.mover.remove(decode).finish(env.now, request.num_output_tokens)
         self.outcomes[request.number] = Outcome(request, ttft, env.now - request.seconds, num_cached, handoff is None)
 
     def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
@@ -255,6 +283,11 @@ class _Router:
         yield prefilled
 
 
+def _report_batch(engine: Engine, usage: float) -> BatchReport:
+    has_queue = bool(engine.waiting)
+    return BatchReport(engine.num_running, engine.spec.max_sequences, has_queue=has_queue, is_full=has_queue, usage=usage)
+
+
 def _register(spec: ClusterSpec) -> Registry:
     """Return a registry with the instances that are there from the start."""
     registry = Registry()
@@ -270,9 +303,8 @@ def _set_ready(registry: Registry, instances: Sequence[Instance], now: float) ->
 
 def _describe_instances(spec: ClusterSpec) -> list[Instance]:
     racks = spec.assign_racks()
-    roles = dict.fromkeys(spec.prefills, Role.PREFILL) | dict.fromkeys(spec.decodes, Role.DECODE)
     kv_format = KvFormat(engine=VLLM)
-    return [Instance(name, roles[name], (_MODEL,), kv_format, standalone=True, rack=racks[name]) for name in roles]
+    return [Instance(name, role, (_MODEL,), kv_format, standalone=True, rack=racks[name]) for name, role in spec.roles.items()]
 
 
 @lru_cache(maxsize=4096)  # Consecutive runs serve the same requests.

@@ -73,7 +73,7 @@ class Record:
         num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
         rejects_key: It refuses the key in ``--engine-api-key-file``. It stays ready, because clients may send their own.
         features_off: The optional features that it runs without. They do not affect its readiness.
-        duty: The work that placement prefers to give it, if its role is ``both``.
+        duty: The work that placement prefers to give it, if its role is ``both``. It has had that since ``duty_since``.
     """
 
     instance: Instance
@@ -91,6 +91,12 @@ class Record:
     num_mirrored: int = 0
     batch: Batch = field(default_factory=Batch)
     duty: Role | None = None
+    duty_since: float = -math.inf
+
+    @property
+    def is_decoding(self) -> bool:
+        """Whether it gets streams, by its duty or else by its role."""
+        return (self.duty or self.instance.role).decodes
 
     @property
     def is_paused(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 
 from kvferry.errors import NoWorkersError
 from kvferry.router.fleet.cluster import Cluster
@@ -63,9 +62,8 @@ def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str])
         decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
         avoided = Failures(excluded=(decodes | excluded) - {move.target})
         flight = cluster.scheduler.place(demand, avoided, now, cluster.rng)
-    if flight is None and (move.offer or not demand.needs_handoff):
-        alone = replace(demand, only=move.target, aggregated=True)
-        flight = cluster.scheduler.place(alone, Failures(), now, cluster.rng)
+    if flight is None and move.target and (move.offer or not demand.needs_handoff):
+        flight = cluster.scheduler.place_move(demand, move.target, now, cluster.rng)
     if flight is None:
         raise NoWorkersError("the target has left, or no prefill instance can compute the request's KV for it")
     return flight

@@ -18,6 +18,8 @@ __all__ = ["Flight", "Progress"]
 _MIN_TPOT_TOKENS = 4
 # Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
 _MAX_SIZING_HIT = 0.3
+# A shorter prefill hardly shows among the decode steps of its instance.
+_MIN_SEPARABLE_STEPS = 3
 
 
 class Progress(Enum):
@@ -99,12 +101,18 @@ class Flight:
             self.prefill.backlog.mirrored_prefill_seconds += plan.compute
         if self._is_queued:
             self.decode.backlog.num_awaiting_prefill += 1
+            self.decode.backlog.awaiting_tokens += self.num_tokens
+        if self._is_separable():
+            self.prefill.backlog.total_separable_seconds += plan.compute
+        if self.is_mirrored and not self.demand.aggregated:
+            self.decode.backlog.mirrored_decode_at = now
         self._profile.num_requests += 1
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
         if plan.source:
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, now + plan.queue + plan.fetch)
         if self.prefill is not self.decode:
+            self.decode.backlog.total_received_seconds += self._predict_wire_seconds(self._num_sent)
             end = now + plan.seconds + prediction.transfer
             self._transfer = self._network.open(self.pair.prefill, self.pair.decode, end - prediction.wire, end)
         self._note(Progress.DISPATCHED, now)
@@ -197,6 +205,18 @@ class Flight:
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
 
+    def _is_separable(self) -> bool:
+        """Return whether the prefill is better done on an instance of its own, if one is idle."""
+        if not self.pair.is_aggregated:
+            return True
+        plan = self.prediction.plan
+        wire_seconds = self._predict_wire_seconds(plan.uncached_tokens)
+        min_seconds = _MIN_SEPARABLE_STEPS * self._profile.step.coefficients[0]
+        return not self.demand.aggregated and plan.compute > max(min_seconds, wire_seconds)
+
+    def _predict_wire_seconds(self, num_tokens: int) -> float:
+        return self._network.predict_typical_seconds(num_tokens * self._profile.kv_bytes_per_token.value)
+
     def _note_prefilled(self, now: float) -> None:
         dispatched_at = self.times[Progress.DISPATCHED]
         self.prefill.batch.note_served(dispatched_at, now)
@@ -227,6 +247,7 @@ class Flight:
     def _dequeue(self, features: tuple[float, float, float] | None, now: float) -> None:
         self._is_queued = False
         self.decode.backlog.num_awaiting_prefill -= 1
+        self.decode.backlog.awaiting_tokens -= self.num_tokens
         if self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds -= self.prediction.plan.compute
         self.prefill.backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=Progress.PREFILL_DONE in self.times)
@@ -252,6 +273,7 @@ class Flight:
         prefilled = self.times.get(Progress.PREFILL_DONE)
         first = self.times.get(Progress.FIRST_TOKEN)
         profile.output_tokens.add(output_tokens)
+        profile.grown_tokens.add(output_tokens**2 / 2, output_tokens)
         profile.output_steps.add(output_tokens - 1)
         if first is not None and output_tokens > 1:
             profile.tpots.add((now - first) / (output_tokens - 1))

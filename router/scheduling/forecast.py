@@ -164,7 +164,9 @@ class Forecast:
         misses = backlog.streams.predict_misses(
             lengths, now + plan.queue, plan.compute, step=step, slack=slack, limit=limit, now=now
         )
-        if backlog.num_foreign:  # Other routers' responses have unknown ages. A shorter one is less likely to be running.
+        if (
+            backlog.num_foreign and plan.record.is_decoding
+        ):  # Other routers' responses have unknown ages. A shorter one is less likely to be running.
             num_needed = plan.compute / slack
             weight = min(1.0, num_needed / self.profile.output_tokens.value)
             misses += backlog.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)

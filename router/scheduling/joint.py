@@ -35,6 +35,7 @@ _CONGESTED_SECONDS = 2.0
 _MIN_RISK = 0.01
 _MAX_RISK = 0.15
 _MAX_MISS_SHARE = 0.006
+_MAX_PRICED_MISSES = 1.0
 # With an objective, the misses that a stall causes have their own price, so the stall itself costs only this fraction.
 _BOUNDED_STALL = 1 / 3
 
@@ -66,6 +67,7 @@ class Joint(PlacementPolicy):
             follow the prefix there, so an empty queue alone would give every prefix to the instance that seems fastest.
         decode_copy_seconds: Cost of sending a prefix that another decode instance caches, per request that it outweighs under the
             ``prefix`` rule. The copy evicts other conversations, and its time on the wire is unknown without hand-off reports.
+        follows_duties: Whether the scheduler gives instances of role ``both`` a duty, and offers those that have the right one.
     """
 
     tpot_objective: float = 0.0
@@ -81,6 +83,7 @@ class Joint(PlacementPolicy):
     num_warmup_requests: int = 0
     claim_weight: float = 6.0
     decode_copy_seconds: float = 0.08
+    follows_duties: bool = False
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.is_warm(forecast):
@@ -212,8 +215,13 @@ class Joint(PlacementPolicy):
                 prices[each] += self.claim_weight * cold * (share - min_busy)
         return prices
 
-    def _price_misses(self, plan: PrefillPlan, forecast: Forecast) -> float:
-        """Return the cost of the risk that a prefill stalls the responses on its instance beyond the TPOT bound."""
+    def _price_misses(self, plan: PrefillPlan, forecast: Forecast, *, is_avoidable: bool) -> float:
+        """Return the cost of the risk that a prefill stalls the responses on its instance beyond the TPOT bound.
+
+        A high risk rules the option out only if a hand-off avoids it. Otherwise all prompts would queue at a few instances.
+        """
+        if not is_avoidable:
+            return self.miss_seconds * forecast.predict_misses(plan, self.tpot_objective, _MAX_PRICED_MISSES)
         tpots = forecast.profile.tpots
         share = tpots.count_above(self.tpot_objective) / max(1, len(tpots))
         limit = max(_MIN_RISK, _MAX_RISK * (1 - share / _MAX_MISS_SHARE))
@@ -242,7 +250,7 @@ class Joint(PlacementPolicy):
         objective = self.tpot_objective
         num_outputs = forecast.profile.output_tokens.value
         if objective and sender.role.decodes:
-            price += self._price_misses(plan, forecast)
+            price += self._price_misses(plan, forecast, is_avoidable=bool(candidates.prefills))
         copy_price = self.decode_copy_seconds * forecast.weigh_decode_hit() if warmest >= MIN_HIT_RATIO else 0.0
         options = []
         for decode in decodes:

@@ -39,7 +39,9 @@ def create_policy(placement: Placement, plugin: str = "", tpot_objective: float 
 
 def _create_builtin(placement: Placement, tpot_objective: float) -> PlacementPolicy:
     if placement is Placement.AUTO:
-        return Joint(tpot_objective, prefills_on_decodes=tpot_objective > 0, num_warmup_requests=_NUM_WARMUP_REQUESTS)
+        return Joint(
+            tpot_objective, prefills_on_decodes=tpot_objective > 0, num_warmup_requests=_NUM_WARMUP_REQUESTS, follows_duties=True
+        )
     return Joint(tpot_objective) if placement is Placement.JOINT else LeastLoad()
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from dataclasses import replace
 from operator import itemgetter
 
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.candidates import find_candidates
 from kvferry.router.scheduling.copies import RecentCopies
+from kvferry.router.scheduling.duties.pools import Pool, Pools
+from kvferry.router.scheduling.duties.preferences import prefer_duties
 from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.estimates.network import Network
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
@@ -43,6 +46,8 @@ class Scheduler:
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._copies = RecentCopies()
         self._num_chosen = 0
+        joint = policy if isinstance(policy, Joint) else Joint()
+        self.pools = Pools(registry, self.get_profile, tpot_objective=joint.tpot_objective, assigns_duties=joint.follows_duties)
 
     def place(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> Flight | None:
         """Choose instances and count the request on them, or return None if none can serve it. Finish the flight afterwards."""
@@ -55,6 +60,11 @@ class Scheduler:
         if self.outbox is not None:
             self.outbox.follow(flight, now)
         return flight
+
+    def place_move(self, demand: Demand, target: str, now: float, rng: Rng) -> Flight | None:
+        """Count a running request on the instance that it moves to with its KV, or return None if that instance has left."""
+        moving = replace(demand, only=target, aggregated=True, hit_ratios={}, stored_ratios={target: 1.0})
+        return self.place(moving, Failures(), now, rng)
 
     def adopt(self, demand: Demand, prefill: str, decode: str, now: float) -> Flight | None:
         """Count a request that another router has placed, or return None if this one does not know its instances."""
@@ -82,13 +92,14 @@ class Scheduler:
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
         """Predict the best option for a request without placing it. Optional local prefills count if the policy uses them."""
-        joint = self.policy if isinstance(self.policy, Joint) else Joint()
         demand = self._copies.apply(demand, now)
-        for classes in find_candidates(self.registry, demand, Failures(), now):
+        for classes in self._find_candidates(demand, Failures(), now):
             options: list[tuple[float, Prediction]] = []
             for candidates in classes:
                 forecast = self._create_forecast(demand, candidates, now)
-                takes_any = (joint is self.policy and joint.is_warm(forecast)) or not candidates.prefills
+                policy = self._adapt_policy(candidates)
+                joint = policy if isinstance(policy, Joint) else Joint()
+                takes_any = (joint is policy and joint.is_warm(forecast)) or not candidates.prefills
                 found = joint.search(candidates, forecast, now)
                 options += (each for each in found if takes_any or each[1].plan.record.instance.role.prefills)
             if options:
@@ -113,7 +124,9 @@ class Scheduler:
             backlog = record.backlog
             backlog.num_foreign = max(0, num_requests - record.load)
             backlog.capacity_tokens = capacity_tokens or backlog.capacity_tokens
-            if not record.instance.role.decodes:
+            if backlog.used_tokens is not None:
+                backlog.unseen_tokens = backlog.used_tokens - (backlog.decode_tokens - backlog.awaiting_tokens)
+            if not record.is_decoding:
                 backlog.set_foreign_prefills(backlog.num_foreign * self.get_profile(record.instance).prefill_seconds.value, now)
 
     def prune(self) -> None:
@@ -125,17 +138,36 @@ class Scheduler:
     def _choose(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> tuple[Choice, Forecast, bool] | None:
         """Return the policy's best choice, its forecast, and whether there were prefill instances to choose from."""
         demand = self._copies.apply(demand, now)
-        for classes in find_candidates(self.registry, demand, failures, now):
+        for classes in self._find_candidates(demand, failures, now):
             choices = []
             for candidates in classes:
                 forecast = self._create_forecast(demand, candidates, now)
                 arguments = demand, candidates, forecast, now, rng
-                if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
+                if choice := self._adapt_policy(candidates).choose(*arguments) or _DEFAULT.choose(*arguments):
                     choices.append((choice, forecast))
             if choices:
                 choice, forecast = choices[0] if len(choices) == 1 else min(choices, key=lambda each: _rank(each[0], demand))
                 return choice, forecast, bool(classes[0].prefills)
         return None
+
+    def _find_candidates(self, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
+        """Yield the candidates as :func:`find_candidates` does, each time first those that have the right duty."""
+        self.pools.update(now)
+        for classes in find_candidates(self.registry, demand, failures, now):
+            if not demand.is_prefill_only and any(self._find_pool_with_duties(each) for each in classes):
+                yield prefer_duties(classes, self._create_forecast(demand, classes[0], now))
+            yield classes
+
+    def _adapt_policy(self, candidates: Candidates) -> PlacementPolicy:
+        """Return the policy, with a derived TPOT objective if the candidates have duties and the operator has given none."""
+        policy = self.policy
+        if isinstance(policy, Joint) and not policy.tpot_objective and (pool := self._find_pool_with_duties(candidates)):
+            return replace(policy, tpot_objective=pool.tpot_objective)
+        return policy
+
+    def _find_pool_with_duties(self, candidates: Candidates) -> Pool | None:
+        pool = self.pools.find(candidates.decodes[0])
+        return pool if pool and pool.has_duties else None
 
     def _create_forecast(self, demand: Demand, candidates: Candidates, now: float) -> Forecast:
         stored = demand.stored_ratios

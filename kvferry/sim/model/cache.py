@@ -32,6 +32,10 @@ class KvCache:
         """The tokens that cannot be evicted."""
         return self._num_private_tokens + len(self._pins) * self._block_tokens
 
+    @property
+    def num_free_tokens(self) -> int:
+        return self._max_tokens - self.num_used_tokens
+
     def match(self, keys: Sequence[int]) -> int:
         """Return the length of the cached prefix in tokens."""
         for index, key in enumerate(keys):
@@ -57,6 +61,11 @@ class KvCache:
         allocation.keys = keys
         allocation.num_private_tokens -= len(added) * self._block_tokens
         self._num_private_tokens -= len(added) * self._block_tokens
+
+    def grow(self, num_tokens: int) -> None:
+        """Take memory for generated tokens. Each sequence must add its part to its allocation before it releases that."""
+        self._num_private_tokens += num_tokens
+        self._evict()
 
     def release(self, allocation: Allocation) -> None:
         self._num_private_tokens -= allocation.num_private_tokens

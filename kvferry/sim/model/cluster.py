@@ -20,6 +20,8 @@ __all__ = ["Cluster", "Handoff"]
 _FETCH_SECONDS = 4.0
 _WEIGHT = 0.25
 _DECAY = 0.98
+# How long the connector keeps KV for a queued request. This also frees two full instances that each wait for the other.
+_LEASE_SECONDS = 600.0
 
 
 @dataclass(slots=True)
@@ -32,6 +34,7 @@ class Handoff:
         granted: Triggered when the decode instance has allocated memory.
         ended: Triggered when the KV has arrived and the timings, which are those of a HandoffReport, are final.
         num_tokens: The tokens that were sent.
+        has_expired: The prefill instance has freed the KV before it was requested, so the decode instance recomputes it.
     """
 
     is_bootstrapped: bool
@@ -42,6 +45,7 @@ class Handoff:
     num_tokens: int = 0
     transfer_seconds: float = 0.0
     tail_seconds: float = 0.0
+    has_expired: bool = False
 
     @property
     def source(self) -> Job:
@@ -54,9 +58,12 @@ class Cluster:
     def __init__(self, env: Environment, spec: ClusterSpec) -> None:
         self.env = env
         self.spec = spec
-        self.engines = {name: Engine(env, name, spec.engine) for name in spec.prefills}
-        self.engines |= {name: Engine(env, name, spec.engine, caches_prefixes=spec.has_decode_cache) for name in spec.decodes}
-        self.stores = {name: KvCache(spec.store_tokens, spec.engine.block_tokens) for name in spec.prefills if spec.store_tokens}
+        self.engines: dict[str, Engine] = {}
+        self.stores: dict[str, KvCache] = {}
+        for name, role in spec.roles.items():
+            self.engines[name] = Engine(env, name, spec.engine, caches_prefixes=role.prefills or spec.has_decode_cache)
+            if spec.store_tokens and (role.prefills or spec.has_decode_stores):
+                self.stores[name] = KvCache(spec.store_tokens, spec.engine.block_tokens)
         self._fabric = Fabric(env, spec)
         self._read_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)  # Per token, by peer and reader.
 
@@ -66,18 +73,46 @@ class Cluster:
     def prefill(self, name: str, request: Request, handoff: Handoff, *, may_fetch: bool = True) -> Job:
         """Send a prefill request. With ``may_fetch``, the instance reads from other stores where that has been faster."""
         job = Job(self.engines[name], request, is_prefill_only=True)
-        if self.stores:
-            job.load = lambda _: self._find_stored(job, self.stores if may_fetch else [name])
+        self._attach_store(job, may_fetch=may_fetch)
         self.env.process(self._prefill(job, handoff))
         return job
 
-    def decode(self, name: str, request: Request, handoff: Handoff | None) -> Job:
+    def decode(self, name: str, request: Request, handoff: Handoff | None, *, may_fetch: bool = True) -> Job:
         """Send a decode request. Without a hand-off, the instance computes the prompt itself."""
         job = Job(self.engines[name], request)
         if handoff:
             job.load = lambda _: self.env.process(self._receive(job, handoff))
+        else:
+            self._attach_store(job, may_fetch=may_fetch)
         job.engine.submit(job)
         return job
+
+    def move(self, job: Job, name: str) -> Generator[Event, Any, bool]:
+        """Move a job that is generating to another instance, with its KV. Return False if it has ended or would queue."""
+        source = job.engine
+        target = self.engines[name]
+        if target.waiting or not (yield source.withdraw(job)):
+            return False
+        held = job.allocation
+
+        def fetch() -> Generator[Event, Any, int]:
+            num_bytes = (job.num_input_tokens - job.num_cached) * self.spec.engine.kv_bytes_per_token
+            yield self._fabric.transfer(source.name, name, num_bytes)
+            source.free(held)
+            return job.num_input_tokens
+
+        job.engine = target
+        job.keys = job.request.keys if target.caches_prefixes else ()
+        job.load = lambda _: self.env.process(fetch())
+        target.submit(job)
+        return True
+
+    def _attach_store(self, job: Job, *, may_fetch: bool) -> None:
+        """Let a job that computes its prompt load a prefix from the stores, and save the prompt to its instance's store."""
+        name = job.engine.name
+        if name in self.stores:
+            job.load = lambda _: self._find_stored(job, self.stores if may_fetch else [name])
+            job.first_token.callbacks.append(lambda _: self.stores[name].save(job.keys))
 
     def _prefill(self, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
         handoff.offered.succeed(job)
@@ -86,8 +121,8 @@ class Cluster:
         job.engine.submit(job)
         yield job.first_token
         handoff.prefilled_at = self.env.now
-        if self.stores:
-            self.stores[job.engine.name].save(job.keys)
+        if not handoff.granted.triggered:
+            self.env.timeout(_LEASE_SECONDS).callbacks.append(lambda _: _expire(handoff))
 
     def _receive(self, job: Job, handoff: Handoff) -> Generator[Event, Any, int]:
         env = self.env
@@ -96,6 +131,9 @@ class Cluster:
         granted_at = self.env.now
         handoff.granted.succeed()
         source: Job = yield handoff.offered
+        if handoff.has_expired:
+            handoff.ended.succeed()
+            return position
         while position < end:
             available = source.num_computed
             if available <= position:
@@ -137,3 +175,9 @@ class Cluster:
                 costs[peer, reader] *= _DECAY
         yield self.env.timeout((length - job.num_cached) * spec.kv_bytes_per_token / spec.host_bandwidth)
         return length
+
+
+def _expire(handoff: Handoff) -> None:
+    if not handoff.granted.triggered:
+        handoff.has_expired = True
+        handoff.source.engine.release(handoff.source)

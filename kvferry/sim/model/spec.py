@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass
 from enum import Enum
 
+from kvferry.types import Role
+
 __all__ = ["ClusterSpec", "EngineSpec", "RackLayout", "Request"]
 
 
@@ -68,7 +70,9 @@ class ClusterSpec:
     """The instances and the fabric between them.
 
     Attributes:
-        store_tokens: Capacity of each prefill instance's KV store.
+        num_pooled: Instances of role ``both``.
+        store_tokens: Capacity of the KV store of each instance that can prefill. It keeps the prompts that the instance computes.
+        has_decode_stores: Decode instances have such a store too, for their local prefills.
         has_decode_cache: Decode instances cache prefixes, so that a hand-off transfers only the rest.
         oversubscription: The bandwidth of a full rack's NICs, divided by that of its uplink.
         slow_nics: Names of instances, each with the fraction of ``nic_bandwidth`` that its NIC achieves.
@@ -87,6 +91,8 @@ class ClusterSpec:
     slow_nics: tuple[tuple[str, float], ...] = ()
     late_instances: tuple[str, ...] = ()
     grows_at: float = 0.0
+    num_pooled: int = 0
+    has_decode_stores: bool = False
 
     @property
     def prefills(self) -> list[str]:
@@ -96,9 +102,18 @@ class ClusterSpec:
     def decodes(self) -> list[str]:
         return [f"decode-{number}" for number in range(self.num_decodes)]
 
+    @property
+    def pooled(self) -> list[str]:
+        return [f"both-{number}" for number in range(self.num_pooled)]
+
+    @property
+    def roles(self) -> dict[str, Role]:
+        pools = {Role.PREFILL: self.prefills, Role.DECODE: self.decodes, Role.BOTH: self.pooled}
+        return {name: role for role, names in pools.items() for name in names}
+
     def assign_racks(self) -> dict[str, str]:
         """Return each instance's rack."""
-        names = self.prefills + self.decodes
+        names = list(self.roles)
         num_racks = math.ceil(len(names) / self.rack_size)
         is_mixed = self.rack_layout is RackLayout.MIXED
         return {name: f"rack-{index % num_racks if is_mixed else index // self.rack_size}" for index, name in enumerate(names)}

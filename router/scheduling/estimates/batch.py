@@ -43,6 +43,7 @@ class Batch:
 
     Attributes:
         num_slots: The number of requests that it can run at once, or infinity if no limit is known.
+        max_size: The part of that limit which the engine announces, and which does not depend on its KV cache.
         worked_at: When it was last seen to work on a request.
         queued_at: When it last reported waiting requests.
         served_until: The latest time of dispatch among the requests that it has served.
@@ -55,6 +56,7 @@ class Batch:
     _measured_size: float = math.inf
     _usage_when_full: float = 0.0
     _growth: float = _FIRST_GROWTH
+    max_size: float = math.inf
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
@@ -75,6 +77,7 @@ class Batch:
         else:
             self._measured_size += self._growth * max(self._measured_size, _MIN_GROWTH_BASE)
             self._growth *= 2
+        self.max_size = report.max_size
         self.num_slots = min(report.max_size, self._measured_size)
 
     def note_served(self, dispatched_at: float, served_at: float) -> None:

@@ -35,6 +35,7 @@ class Profile:
         kv_bytes_per_token: 0 until a hand-off has been reported.
         prefill_reuse: The fraction of an expected hit that a prefill instance really has. Routing history misses evictions.
         decode_reuse: The same for a decode instance, as the size of a hand-off shows.
+        grown_tokens: The output that a running stream has on average. Long responses weigh more, because they run for longer.
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
         min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
@@ -52,6 +53,7 @@ class Profile:
         self.tokens_per_byte = Ratio(0.25)
         self.prompt_tokens = Ratio(1024.0)
         self.output_tokens = Ratio(256.0)
+        self.grown_tokens = Ratio(256.0)
         self.output_steps = Samples()
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
@@ -75,7 +77,12 @@ class Backlog:
         num_mirrored_decodes: The other routers' part of ``num_decodes``, which has ``mirrored_tokens``.
         mirrored_prefill_seconds: The predicted time of their flights in the prefill queue.
         activity: The recent history of the prefill queue.
-        num_awaiting_prefill: The part of ``num_decodes`` that is still in a prefill queue.
+        num_awaiting_prefill: The part of ``num_decodes`` that is still in a prefill queue. It has ``awaiting_tokens``.
+        unseen_tokens: By how much ``used_tokens`` exceeded the prompts of its running flights. Output adds to this, and shared
+            prefixes subtract from it.
+        total_separable_seconds: The part of ``total_prefill_seconds`` that gains from a hand-off.
+        total_received_seconds: The time for which the KV of all its hand-offs would have filled a typical NIC.
+        mirrored_decode_at: When another router last sent it a new stream.
     """
 
     busy_until: float = -math.inf
@@ -103,6 +110,11 @@ class Backlog:
     activity: Activity = field(default_factory=Activity)
     _num_queued_at_sample: int = 0
     num_awaiting_prefill: int = 0
+    awaiting_tokens: int = 0
+    unseen_tokens: float = 0.0
+    total_separable_seconds: float = 0.0
+    total_received_seconds: float = 0.0
+    mirrored_decode_at: float = -math.inf
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""

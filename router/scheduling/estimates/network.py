@@ -81,10 +81,10 @@ class _Links(dict[str, tuple[_Link, _Link]]):
     """The outgoing and the incoming link of each instance or rack, created on first use."""
 
     def __init__(self) -> None:
-        self._typical = _Capacity(_NUM_FLEET_SAMPLES)
+        self.typical = _Capacity(_NUM_FLEET_SAMPLES)
 
     def __missing__(self, name: str) -> tuple[_Link, _Link]:
-        return self.setdefault(name, (_Link(self._typical), _Link(self._typical)))
+        return self.setdefault(name, (_Link(self.typical), _Link(self.typical)))
 
     def retain(self, names: Iterable[str]) -> None:
         for name in self.keys() - names:
@@ -123,6 +123,10 @@ class Network:
             if shared > seconds:
                 seconds = shared
         return seconds / self.get_health(sender, receiver)
+
+    def predict_typical_seconds(self, num_bytes: float) -> float:
+        """Return how long a transfer takes that has typical NICs to itself."""
+        return num_bytes / self._nics.typical.value
 
     def open(self, sender: Instance, receiver: Instance, start: float, end: float) -> Transfer:
         """Count a planned transfer on its links until :meth:`close`."""

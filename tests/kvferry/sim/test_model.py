@@ -56,37 +56,45 @@ def serve(engine, requests):
 def serve_stepwise(engine, requests):
     now = 0
     waiting = list(requests)
-    positions = {}
+    positions = {}  # The tokens that each running request has computed, in the order of admission.
+    lengths = {}  # Those that it had when it was admitted.
     times = {each: [] for each in requests}
     while waiting or positions:
         now = now if positions else max(now, waiting[0].seconds)
-        budget = engine.max_batched_tokens
+        decoding = [each for each in positions if positions[each] >= lengths[each]]
+        may_admit = True
+        while sum(max(positions[each], lengths[each]) for each in positions) + len(decoding) > engine.kv_tokens:
+            waiting.insert(0, decoding.pop())
+            del positions[waiting[0]]
+            may_admit = not decoding
+        num_used = sum(max(positions[each], lengths[each]) for each in positions) + len(decoding)
+        budget = engine.max_batched_tokens - len(decoding)
         seconds = engine.step_seconds
-        for each in [*positions, *waiting]:
+        for each in decoding:
+            positions[each] += 1
+            seconds += engine.token_seconds + engine.context_seconds * positions[each]
+        for each in [*(each for each in positions if each not in decoding), *waiting]:
             if each not in positions:
-                needed = sum(other.num_prompt_tokens + other.num_output_tokens for other in [*positions, each])
-                if not budget or each.seconds > now or needed > engine.kv_tokens or len(positions) == engine.max_sequences:
+                lengths[each] = each.num_prompt_tokens + len(times[each])
+                num_used += lengths[each]
+                is_full = num_used > engine.kv_tokens or len(positions) == engine.max_sequences
+                if not (budget and may_admit) or each.seconds > now or is_full:
                     break
                 positions[waiting.pop(0)] = 0
-            for _ in range(1 if times[each] else min(budget, each.num_prompt_tokens - positions[each])):
+            for _ in range(min(budget, lengths[each] - positions[each])):
                 positions[each] += 1
                 budget -= 1
-                seconds += engine.token_seconds
-                seconds += (
-                    engine.context_seconds * positions[each]
-                    if times[each]
-                    else engine.attention_seconds * (positions[each] - 0.5)
-                )
+                seconds += engine.token_seconds + engine.attention_seconds * (positions[each] - 0.5)
         now += seconds
         for each in list(positions):
-            if positions[each] >= each.num_prompt_tokens:
+            if positions[each] >= lengths[each]:
                 times[each].append(now)
             if len(times[each]) == each.num_output_tokens:
                 del positions[each]
     return [(each[0], each[-1]) for each in times.values()]
 
 
-@pytest.mark.parametrize(("seconds", "kv_tokens"), [(60, 10_000), (10, 10_000), (30, 600)])
+@pytest.mark.parametrize(("seconds", "kv_tokens"), [(60, 10_000), (10, 10_000), (30, 600), (15, 450)])
 def test_simulated_engine_has_the_same_timings_as_a_token_by_token_simulation(seconds, kv_tokens):
     rng = Random(0)
     engine = replace(ENGINE, attention_seconds=1e-6, context_seconds=2e-5, kv_tokens=kv_tokens)

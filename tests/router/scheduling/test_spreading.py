@@ -89,7 +89,9 @@ def test_each_of_several_new_prefill_instances_is_used(num_prefixes):
     load = {"new_tokens": 400, "num_prefixes": num_prefixes, "num_clients": 24}
     clients.grow(added, 12, 8000, **load)  # They spend most of this time on copies.
     shares = clients.run(4, 8000, **load)
-    assert min(shares[name] for name in added) > 0.12
+    # Two of these clients keep an instance busy for most of the time, and it then counts as used.
+    assert min(shares[name] for name in added) > 1 / 24
+    assert sum(shares[name] for name in added) > 0.4
 
 
 @pytest.mark.parametrize("policy", ["auto-remote", "auto"])

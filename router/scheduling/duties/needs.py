@@ -1,0 +1,226 @@
+"""Measures how many instances the prefill and the decode of a pool's load each take. Pure.
+
+Every step costs a fixed time, mostly for reading the weights. Decoding therefore takes the fewest instances when their batches
+are as large as the KV cache, the batch slots and the TPOT objective allow.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from typing import NamedTuple
+
+from kvferry.router.fleet.records import Record
+from kvferry.router.scheduling.estimates.engines import Profile
+from kvferry.types import Role
+
+# The part of each limit that decoding may plan to use. The rest absorbs differences between instances, and bursts.
+_MAX_FILL = 0.85
+_MAX_OBJECTIVE_FILL = 0.8
+# The lowest batch size that vLLM chooses by default, for instances that announce none.
+_DEFAULT_SLOTS = 256
+# Until this many responses have ended, a stream is expected to grow by at least this many tokens. Short ones end first.
+_MIN_RESPONSES = 32
+_UNKNOWN_GROWTH_TOKENS = 1024
+_MIN_KNOWN_SECONDS = 4.0
+# A request spends up to about this long in a prefill queue, which is the default of --max-backlog.
+_QUEUE_SECONDS = 2.0
+# The mean needs fade slowly, to be steady. They restart from the recent ones if the mix of the load has shifted: if decode's
+# fraction differs by this part of the smaller phase's, and by at least an instance.
+_MEAN_SECONDS = 90.0
+_RECENT_SECONDS = 12.0
+_MIN_SHIFT = 0.3
+_STALL_FADE_SECONDS = 3.0
+_MAX_STALLED_FRACTION = 0.7
+
+
+class Limit(StrEnum):
+    """What bounds a decode batch."""
+
+    KV = "KV cache"
+    SLOTS = "batch size"
+    TPOT = "TPOT objective"
+
+
+class Occupancy(NamedTuple):
+    """The streams of an instance, including those that are about to start. ``num_tokens`` allows for their growth."""
+
+    num_streams: float
+    num_prompt_tokens: float
+    num_tokens: float
+
+
+class DecodeNeed(NamedTuple):
+    num_instances: float
+    limit: Limit
+
+
+def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
+    backlog = record.backlog
+    # Brief responses do not all overlap, however many of their prompts are queued.
+    lifetime = profile.step.coefficients[0] * profile.output_tokens.value
+    discount = _QUEUE_SECONDS / (lifetime + _QUEUE_SECONDS)
+    num_streams = backlog.num_decodes - discount * backlog.num_awaiting_prefill
+    num_prompt_tokens = backlog.decode_tokens - discount * backlog.awaiting_tokens
+    num_unseen = 0.0
+    if record.is_decoding:
+        num_streams += backlog.num_foreign
+        num_unseen = backlog.unseen_tokens
+    growth = profile.grown_tokens.value
+    if len(profile.output_steps) < _MIN_RESPONSES:
+        growth = max(growth, _UNKNOWN_GROWTH_TOKENS)
+    num_expected = min(num_unseen, 0.0) + num_streams * growth
+    num_tokens = max(0.0, num_prompt_tokens + max(num_unseen, num_expected)) if num_streams else 0.0
+    if record.is_decoding:
+        num_prompt_tokens += backlog.num_foreign * profile.prompt_tokens.value
+    return Occupancy(num_streams, num_prompt_tokens, num_tokens)
+
+
+def count_slots(record: Record) -> float:
+    num_slots = record.batch.max_size
+    return num_slots if num_slots < math.inf else min(record.batch.num_slots, _DEFAULT_SLOTS * record.num_ranks)
+
+
+@dataclass(slots=True)
+class _Flow:
+    """Decoding work per second: the tokens generated, the tokens of KV read, and the time beyond the fixed cost of steps."""
+
+    num_tokens: float = 0.0
+    num_read_tokens: float = 0.0
+    seconds: float = 0.0
+
+    def add(self, occupancy: Occupancy, step_seconds: float, fixed_seconds: float, running_fraction: float) -> None:
+        steps_per_second = running_fraction / step_seconds
+        self.num_tokens += occupancy.num_streams * steps_per_second
+        self.num_read_tokens += occupancy.num_tokens * steps_per_second
+        self.seconds += (step_seconds - fixed_seconds) * steps_per_second
+
+
+@dataclass(slots=True)
+class Split:
+    """Fading means of the instances that a load takes.
+
+    Attributes:
+        streams: For decoding, and for the prefills that gain nothing from a hand-off.
+        nics: For receiving KV.
+        prefill: For the other prefills, on instances that are never idle.
+        seconds: The time of the samples, which fades too.
+    """
+
+    streams: float = 0.0
+    nics: float = 0.0
+    prefill: float = 0.0
+    seconds: float = 0.0
+
+    @property
+    def decode(self) -> float:
+        return max(self.streams, self.nics)
+
+    @property
+    def decode_fraction(self) -> float:
+        return self.decode / (self.decode + self.prefill) if self.decode else 0.0
+
+    def add(self, sample: Split, fade_seconds: float) -> None:
+        self.seconds = self.seconds * math.exp(-sample.seconds / fade_seconds) + sample.seconds
+        gain = sample.seconds / self.seconds
+        self.streams += gain * (sample.streams - self.streams)
+        self.nics += gain * (sample.nics - self.nics)
+        self.prefill += gain * (sample.prefill - self.prefill)
+
+
+@dataclass(slots=True)
+class _Counters:
+    prefill_seconds: float
+    separable_seconds: float
+    received_seconds: float
+    stalled_fraction: float = 0.0
+
+
+@dataclass(slots=True)
+class Needs:
+    """What a pool's load takes, in instances of its mean size. Each is proportional to the request rate.
+
+    Attributes:
+        current: For the streams that run now.
+        mean: Since the mix of the load last shifted. Idle time does not count.
+        is_known: Enough responses have ended for ``mean`` to be meaningful.
+        sizes: Each instance's capacity for streams, relative to the mean.
+    """
+
+    current: DecodeNeed = field(default=DecodeNeed(0.0, Limit.KV))
+    mean: Split = field(default_factory=Split)
+    is_known: bool = False
+    sizes: dict[Record, float] = field(default_factory=dict)
+    _counters: dict[Record, _Counters] = field(default_factory=dict)
+    _recent: Split = field(default_factory=Split)
+
+    def update(self, records: Sequence[Record], profile: Profile, objective: float, seconds: float) -> None:
+        """Take a sample, ``seconds`` after the previous one."""
+        fixed_seconds = profile.step.coefficients[0]
+        flow = _Flow()
+        prefill_seconds = 0.0
+        separable_seconds = 0.0
+        received_seconds = 0.0
+        previous = self._counters
+        self._counters = {}
+        for record in records:
+            backlog = record.backlog
+            counters = _Counters(backlog.total_prefill_seconds, backlog.total_separable_seconds, backlog.total_received_seconds)
+            before = previous.get(record, counters)
+            self._counters[record] = counters
+            own_seconds = counters.prefill_seconds - before.prefill_seconds
+            prefill_seconds += own_seconds
+            separable_seconds += counters.separable_seconds - before.separable_seconds
+            received_seconds += counters.received_seconds - before.received_seconds
+            if record.duty is not Role.PREFILL:
+                counters.stalled_fraction = _smooth(before.stalled_fraction, own_seconds / seconds, seconds, _STALL_FADE_SECONDS)
+            occupancy = measure_occupancy(record, profile)
+            if occupancy.num_streams > 0:
+                step_seconds = profile.step.predict(1.0, occupancy.num_streams, occupancy.num_prompt_tokens)
+                flow.add(occupancy, step_seconds, fixed_seconds, 1 - min(counters.stalled_fraction, _MAX_STALLED_FRACTION))
+        capacity = self._measure_sizes([each for each in records if each.instance.role.decodes])
+        self.current = _count_decoders(flow, capacity, fixed_seconds, objective)
+        if flow.num_tokens or prefill_seconds:
+            decode = self.current.num_instances + (prefill_seconds - separable_seconds) / seconds
+            sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
+            self._add_sample(sample, len(records))
+        self.is_known = len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= _MIN_KNOWN_SECONDS
+
+    def _add_sample(self, sample: Split, num_instances: int) -> None:
+        self.mean.add(sample, _MEAN_SECONDS)
+        self._recent.add(sample, _RECENT_SECONDS)
+        fraction = self.mean.decode_fraction
+        min_shift = max(_MIN_SHIFT * min(fraction, 1 - fraction), 1 / num_instances)
+        if abs(self._recent.decode_fraction - fraction) > min_shift:
+            self.mean = replace(self._recent)
+
+    def _measure_sizes(self, decodes: Sequence[Record]) -> tuple[float, float]:
+        """Update ``sizes``, and return the mean batch slots and KV tokens of the instances."""
+        slots = [count_slots(each) for each in decodes]
+        known = [each.backlog.capacity_tokens for each in decodes if each.backlog.capacity_tokens < math.inf]
+        mean_slots = sum(slots) / len(slots) if slots else _DEFAULT_SLOTS
+        mean_tokens = sum(known) / len(known) if known else math.inf
+        self.sizes = {}
+        for record, num_slots in zip(decodes, slots, strict=True):
+            num_tokens = record.backlog.capacity_tokens
+            self.sizes[record] = min(num_slots / mean_slots, num_tokens / mean_tokens if num_tokens < math.inf else math.inf)
+        return mean_slots, mean_tokens
+
+
+def _count_decoders(flow: _Flow, capacity: tuple[float, float], fixed_seconds: float, objective: float) -> DecodeNeed:
+    """Return the instances for a flow, which is its own time plus the fixed time of the fewest steps that each limit allows."""
+    num_slots, num_tokens = capacity
+    variable_seconds = max(_MAX_OBJECTIVE_FILL * objective - fixed_seconds, fixed_seconds / 8)
+    steps = {
+        Limit.KV: flow.num_read_tokens / (_MAX_FILL * num_tokens),
+        Limit.SLOTS: flow.num_tokens / (_MAX_FILL * num_slots),
+        Limit.TPOT: flow.seconds / variable_seconds,
+    }
+    limit = max(steps, key=steps.__getitem__)
+    return DecodeNeed(flow.seconds + fixed_seconds * steps[limit], limit)
+
+
+def _smooth(mean: float, sample: float, seconds: float, fade_seconds: float) -> float:
+    return sample + (mean - sample) * math.exp(-seconds / fade_seconds)

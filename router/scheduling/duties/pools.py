@@ -1,0 +1,132 @@
+"""Groups the ready instances into pools, and keeps their needs and duties current. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from kvferry.router.fleet.instances import VLLM, Instance
+from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.duties.moves import choose_target
+from kvferry.router.scheduling.duties.needs import Needs
+from kvferry.router.scheduling.duties.roster import Roster
+from kvferry.router.scheduling.estimates.engines import Profile
+from kvferry.types import Role
+
+_UPDATE_SECONDS = 0.5
+# A large fleet is updated less often, to bound the router's time.
+_MAX_INSTANCES_PER_SECOND = 256
+# Without --tpot-objective, a response may be this many times slower than on an idle instance.
+_MAX_SLOWDOWN = 3.3
+_MAX_CHANGES = 4096
+
+
+class DutyChange(NamedTuple):
+    """An instance got or lost a duty at the time ``at`` of the router's clock."""
+
+    at: float
+    name: str
+    duty: Role | None
+    reason: str
+
+
+@dataclass(slots=True, eq=False)
+class Pool:
+    """The ready instances of one model that can hand off to each other.
+
+    Attributes:
+        tpot_objective: In seconds. It is the operator's, or else derived from the model's step time.
+    """
+
+    model: str
+    records: list[Record]
+    needs: Needs = field(default_factory=Needs)
+    roster: Roster = field(default_factory=Roster)
+    tpot_objective: float = 0.0
+    has_duties: bool = False
+
+
+class Pools:
+    """The pools of one router.
+
+    Attributes:
+        changes: The latest changes of duty, oldest first.
+    """
+
+    def __init__(
+        self, registry: Registry, get_profile: Callable[[Instance], Profile], *, tpot_objective: float, assigns_duties: bool
+    ) -> None:
+        self.pools: list[Pool] = []
+        self.changes: deque[DutyChange] = deque(maxlen=_MAX_CHANGES)
+        self.has_duties = False
+        self._registry = registry
+        self._get_profile = get_profile
+        self._tpot_objective = tpot_objective
+        self._assigns_duties = assigns_duties
+        self._by_record: dict[Record, Pool] = {}
+        self._updated_at = -math.inf
+
+    def find(self, record: Record) -> Pool | None:
+        return self._by_record.get(record)
+
+    def choose_target(self, source: Record, num_tokens: float, allowed: Container[Record] | None = None) -> Record | None:
+        """Return the instance of its pool to which a stream of ``num_tokens`` can move, among those that are ``allowed``."""
+        pool = self._by_record.get(source)
+        records = [each for each in pool.records if allowed is None or each in allowed] if pool else []
+        return choose_target(source, num_tokens, records, self._get_profile(source.instance))
+
+    def update(self, now: float) -> None:
+        """Measure the pools and assign duties, unless that was done a moment ago."""
+        seconds = now - self._updated_at
+        if seconds < max(_UPDATE_SECONDS, len(self._registry.records) / _MAX_INSTANCES_PER_SECOND):
+            return
+        self._updated_at = now
+        seconds = seconds if seconds < math.inf else _UPDATE_SECONDS
+        self._regroup()
+        duties: dict[Record, tuple[Role, str]] = {}
+        for pool in self.pools:
+            instance = pool.records[0].instance
+            profile = self._get_profile(instance)
+            pool.tpot_objective = self._tpot_objective or _MAX_SLOWDOWN * profile.step.predict(1.0, 1.0, 0.0)
+            pool.needs.update(pool.records, profile, pool.tpot_objective, seconds)
+            if self._assigns_duties and instance.kv_format.engine == VLLM:
+                assigned = pool.roster.assign(pool.records, pool.needs, now)
+                duties |= {record: (duty, pool.roster.reason) for record, duty in assigned.items()}
+                pool.has_duties = bool(assigned)
+        self.has_duties = bool(duties)
+        for record in self._registry.records.values():
+            duty, reason = duties.get(record, (None, "It is not ready, is paused, or has a fixed role."))
+            if record.duty is not duty:
+                record.duty = duty
+                record.duty_since = now
+                self.changes.append(DutyChange(now, record.instance.name, duty, reason))
+
+    def _regroup(self) -> None:
+        """Find the current pools. Each continues the one to which most of its instances belonged."""
+        usable = (each for each in self._registry.records.values() if each.is_ready and not each.is_paused)
+        unclaimed = set(self.pools)
+        self.pools = []
+        for records in _group_compatible(usable):
+            earlier = [pool for each in records if (pool := self._by_record.get(each)) in unclaimed]
+            pool = max(dict.fromkeys(earlier), key=earlier.count, default=None) or Pool(records[0].instance.models[0], records)
+            unclaimed.discard(pool)
+            pool.records = records
+            self.pools.append(pool)
+        self._by_record = {record: pool for pool in self.pools for record in pool.records}
+
+
+def _group_compatible(records: Iterable[Record]) -> list[list[Record]]:
+    groups: dict[tuple[str, str], list[list[Record]]] = {}
+    for record in records:
+        kv_format = record.instance.kv_format
+        known = groups.setdefault((kv_format.engine, record.instance.models[0]), [])
+        group = next((each for each in known if not each[0].instance.kv_format.find_mismatch(kv_format)), None)
+        if group is None:
+            known.append([record])
+        else:
+            group.append(record)
+    return [group for known in groups.values() for group in known]
