@@ -32,6 +32,7 @@ _QUEUE_SECONDS = 2.0
 _MEAN_SECONDS = 90.0
 _RECENT_SECONDS = 12.0
 _MIN_SHIFT = 0.3
+_LOAD_SECONDS = 8.0
 _STALL_FADE_SECONDS = 3.0
 _MAX_STALLED_FRACTION = 0.7
 
@@ -145,12 +146,14 @@ class Needs:
     Attributes:
         current: For the streams that run now.
         mean: Since the mix of the load last shifted. Idle time does not count.
+        load: Over the last few seconds, including idle time.
         is_known: Enough responses have ended for ``mean`` to be meaningful.
         sizes: Each instance's capacity for streams, relative to the mean.
     """
 
     current: DecodeNeed = field(default=DecodeNeed(0.0, Limit.KV))
     mean: Split = field(default_factory=Split)
+    load: Split = field(default_factory=Split)
     is_known: bool = False
     sizes: dict[Record, float] = field(default_factory=dict)
     _counters: dict[Record, _Counters] = field(default_factory=dict)
@@ -182,9 +185,10 @@ class Needs:
                 flow.add(occupancy, step_seconds, fixed_seconds, 1 - min(counters.stalled_fraction, _MAX_STALLED_FRACTION))
         capacity = self._measure_sizes([each for each in records if each.instance.role.decodes])
         self.current = _count_decoders(flow, capacity, fixed_seconds, objective)
+        decode = self.current.num_instances + (prefill_seconds - separable_seconds) / seconds
+        sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
+        self.load.add(sample, _LOAD_SECONDS)
         if flow.num_tokens or prefill_seconds:
-            decode = self.current.num_instances + (prefill_seconds - separable_seconds) / seconds
-            sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
             self._add_sample(sample, len(records))
         self.is_known = len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= _MIN_KNOWN_SECONDS
 
