@@ -1,7 +1,8 @@
 # The cluster of compose.yaml with vLLM as the engine, on two NVIDIA GPUs. See docs/deploy/containers.md.
 #
-#   MODEL=Qwen/Qwen3-0.6B docker compose --file docker/compose.vllm.yaml up --build --detach --wait
+#   ENGINE_ROLE=both MODEL=Qwen/Qwen3-0.6B docker compose --file docker/compose.vllm.yaml up --build --detach --wait
 #
+# ENGINE_ROLE=both makes the two instances one pool, whatever their names. Without it, their roles are fixed.
 # Other variables: VLLM_ARGS, VLLM_IMAGE, HF_TOKEN, PREFILL_GPU (default: 0) and DECODE_GPU (default: 1).
 name: kvferry-vllm
 
@@ -40,7 +41,7 @@ services:
 
   prefill-daemon:
     extends: {file: compose.yaml, service: prefill-daemon}
-    environment: {KVFERRY_ENGINE_ROLE: prefill, KVFERRY_ENGINE_URL: "http://prefill:8000"}
+    environment: {KVFERRY_ENGINE_ROLE: "${ENGINE_ROLE:-prefill}", KVFERRY_ENGINE_URL: "http://prefill:8000"}
   prefill:
     <<: *vllm
     command: >-
@@ -52,7 +53,7 @@ services:
 
   decode-daemon:
     extends: {file: compose.yaml, service: decode-daemon}
-    environment: {KVFERRY_ENGINE_ROLE: decode, KVFERRY_ENGINE_URL: "http://decode:8000"}
+    environment: {KVFERRY_ENGINE_ROLE: "${ENGINE_ROLE:-decode}", KVFERRY_ENGINE_URL: "http://decode:8000"}
   decode:
     <<: *vllm
     command: >-

@@ -49,16 +49,26 @@ serviceAccount:
   name: "" # default: the release's name if it is created, and otherwise the namespace's default account
   annotations: {}
 
+# The pools to run. For vLLM, prefer [both]: one pool that the routers divide between prefill and decode as the load changes.
+# It can also run beside the fixed roles.
+roles: [prefill, decode]
+
 # A pool's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.
-prefill:
-  replicas: 1 # null leaves the count to an autoscaler of your own
+both:
+  replicas: 2 # null leaves the count to an autoscaler of your own
   autoscaling: # needs KEDA and monitoring.prometheusUrl, and replaces `replicas`
     enabled: false
-    minReplicas: 1
-    maxReplicas: 4
-    target: 0.3 # the kvferry_pool_pressure to keep
+    minReplicas: 2
+    maxReplicas: 8
+    target: 0.7 # the kvferry_pool_pressure to keep
     query: "" # default: that metric as monitoring.serviceMonitor scrapes it
     behavior: {} # as in a HorizontalPodAutoscaler
+  engine: {}
+  sidecar: {}
+  pod: {}
+prefill:
+  replicas: 1
+  autoscaling: {enabled: false, minReplicas: 1, maxReplicas: 4, target: 0.3, query: "", behavior: {}}
   engine: {}
   sidecar: {}
   pod: {}

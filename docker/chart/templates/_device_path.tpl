@@ -1,10 +1,12 @@
 {{/* Fails unless the pools' device paths can work together, and the pods get what the paths need. The argument is the root. */}}
 {{- define "kvferry.checkDevicePaths" -}}
-{{- $paths := dict -}}
-{{- range $role := list "prefill" "decode" -}}
-{{- $engine := mergeOverwrite (deepCopy $.Values.engine) (get $.Values $role | dig "engine" dict | deepCopy) -}}
+{{- $paths := list -}}
+{{- $choices := list -}}
+{{- range $role := include "kvferry.roles" .Values | fromJsonArray -}}
+{{- $engine := mergeOverwrite (deepCopy $.Values.engine) (get $.Values $role | default dict | dig "engine" dict | deepCopy) -}}
 {{- $path := $engine.connector.device_path | default "staged" -}}
-{{- $_ := set $paths $role $path -}}
+{{- $paths = append $paths $path -}}
+{{- $choices = append $choices (printf "%s for %s" $path $role) -}}
 {{- if and (eq $path "rdma") (not $.Values.rdma.enabled) -}}
 {{- fail "engine.connector.device_path=rdma needs rdma.enabled." -}}
 {{- end -}}
@@ -13,9 +15,9 @@
 {{- fail "nixl.resources and nixl.privileged need engine.runAsRoot, because only root keeps the IPC_LOCK capability." -}}
 {{- end -}}
 {{- end -}}
-{{- $distinct := without (values $paths | uniq) "auto" -}}
+{{- $distinct := without (uniq $paths) "auto" -}}
 {{- if gt (len $distinct) 1 -}}
-{{- fail (printf "engine.connector.device_path is %s for prefill but %s for decode. Use one value, or auto." $paths.prefill $paths.decode) -}}
+{{- fail (printf "engine.connector.device_path is %s. Use one value, or auto." (join " but " $choices)) -}}
 {{- end -}}
 {{- end }}
 

@@ -3,6 +3,26 @@
 {{- .Values.fullnameOverride | default $name | trunc 53 | trimSuffix "-" -}}
 {{- end }}
 
+{{/*
+Prints the roles that have a pool, as a JSON list. The argument is all values. After `helm upgrade --reuse-values` from an older
+chart, they lack `roles` and `both`.
+*/}}
+{{- define "kvferry.roles" -}}
+{{- $roles := .roles | default (list "prefill" "decode") -}}
+{{- if not (or (has "both" $roles) (and (has "prefill" $roles) (has "decode" $roles))) -}}
+{{- fail "roles must include both, or prefill and decode." -}}
+{{- end -}}
+{{- toJson $roles -}}
+{{- end }}
+
+{{/*
+Prints the components whose pods may be engines, as a JSON list. The argument is all values. It always has the fixed roles, because
+their pods still drain after an upgrade has replaced them with one pool.
+*/}}
+{{- define "kvferry.engineComponents" -}}
+{{- include "kvferry.roles" . | fromJsonArray | concat (list "prefill" "decode") | uniq | toJson -}}
+{{- end }}
+
 {{- define "kvferry.releaseLabels" -}}
 app.kubernetes.io/name: kvferry
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -155,7 +175,7 @@ Arguments: root, components.
 {{- define "kvferry.usesHostNetwork" -}}
 {{- $values := (first .).Values -}}
 {{- range rest . -}}
-{{- $shared := and (has . (list "prefill" "decode")) ($values.pod.spec).hostNetwork -}}
+{{- $shared := and (has . (list "prefill" "decode" "both")) ($values.pod.spec).hostNetwork -}}
 {{- $spec := ((get $values . | default dict).pod).spec | default dict -}}
 {{- if dig "hostNetwork" $shared $spec }}true{{ end -}}
 {{- end -}}

@@ -158,8 +158,9 @@ of 200, so that scaling a pool seldom restarts the routers. The argument is all 
 */}}
 {{- define "kvferry.routerBaseMemory" -}}
 {{- $instances := 0 -}}
-{{- range list .prefill .decode -}}
-{{- $instances = and (.autoscaling).enabled (.autoscaling).maxReplicas | default .replicas | default 1 | add $instances -}}
+{{- range include "kvferry.roles" . | fromJsonArray -}}
+{{- $pool := get $ . | default dict -}}
+{{- $instances = and ($pool.autoscaling).enabled ($pool.autoscaling).maxReplicas | default $pool.replicas | default 1 | add $instances -}}
 {{- end -}}
 {{- div (add $instances 199) 200 | mul 182 | add 330 | mul 1048576 -}}
 {{- end }}

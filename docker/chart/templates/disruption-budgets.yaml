@@ -1,5 +1,5 @@
 {{- if .Values.podDisruptionBudget.enabled }}
-{{- range list "router" "prefill" "decode" }}
+{{- range prepend (include "kvferry.roles" .Values | fromJsonArray) "router" }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -1,7 +1,7 @@
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.serviceMonitor }}
 {{- /* These Services exist only for scraping. Routers find the engines through the directory. */}}
-{{- range list "prefill" "decode" }}
+{{- range include "kvferry.roles" .Values | fromJsonArray }}
 ---
 apiVersion: v1
 kind: Service

@@ -1,6 +1,6 @@
 {{- $_ := required "Set model.name to a Hugging Face model ID or a path." .Values.model.name }}
 {{- include "kvferry.checkDevicePaths" . }}
-{{- range $role := list "prefill" "decode" }}
+{{- range $role := include "kvferry.roles" .Values | fromJsonArray }}
 {{- $pool := dict "root" $ "role" $role "isLeader" true }}
 {{- include "kvferry.describePool" $pool }}
 {{- $engine := $pool.engine }}
@@ -67,7 +67,7 @@ spec:
         - {port: {{ $controlPort }}}
         - {port: 8000}
         {{ include "kvferry.eventPorts" $pool }}
-    - from: [{{ include "kvferry.peers" (list $ "prefill" "decode") }}]
+    - from: [{{ include "kvferry.peers" (prepend (include "kvferry.engineComponents" $.Values | fromJsonArray) $) }}]
       ports:
         {{- range concat (list $controlPort $dataPort) $pool.server.peerPorts }}
         - {port: {{ . }}}

@@ -62,7 +62,7 @@ spec:
 {{- if .Values.networkPolicy.enabled }}
 ---
 {{ include "kvferry.networkPolicy" (list . "redis") }}
-    {{- $members := list . "router" "prefill" "decode" }}
+    {{- $members := concat (list . "router") (include "kvferry.engineComponents" $.Values | fromJsonArray) }}
     - ports: [{port: 6379}]
       {{- /* If the nodes' addresses are needed but unknown, only Redis's own authentication protects it. */}}
       {{- if or .Values.networkPolicy.nodeCidrs (not (include "kvferry.usesHostNetwork" $members)) }}

@@ -1,7 +1,7 @@
 {{- $router := .Values.router }}
 {{- $scheme := include "kvferry.scheme" . }}
 {{- $startupSeconds := 0 }}
-{{- range list "prefill" "decode" }}
+{{- range include "kvferry.roles" .Values | fromJsonArray }}
 {{- $pool := dict "root" $ "role" . "isLeader" true }}
 {{- include "kvferry.describePool" $pool }}
 {{- $startupSeconds = include "kvferry.startupSeconds" $pool | max $startupSeconds }}

@@ -1,0 +1,96 @@
+"""Renders one pool of role ``both``, alone and beside the fixed roles."""
+
+import pytest
+
+from kvferry.common.options import parse
+from kvferry.config import DaemonConfig
+from kvferry.types import Role
+from tests.system.deploy.helm import HelmError, find_workload, get_container, render
+
+POOL = {"roles": ["both"]}
+MONITORING = {"monitoring": {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monitoring:9090"}}
+COMPONENT = "app.kubernetes.io/component"
+
+
+def list_objects(objects, component):
+    return {key: each for key, each in objects.items() if each["metadata"]["labels"].get(COMPONENT) == component}
+
+
+def list_peers(objects, component, port):
+    rules = objects["NetworkPolicy", f"kvferry-{component}"]["spec"]["ingress"]
+    [rule] = [each for each in rules if {"port": port} in each["ports"]]
+    return {peer["podSelector"]["matchLabels"][COMPONENT] for peer in rule["from"]}
+
+
+def test_one_pool_replaces_the_fixed_roles_and_has_all_their_parts():
+    scaled = {"autoscaling": {"enabled": True}}
+    objects = render(POOL | MONITORING | {"both": scaled, "sidecar": {"storeBytes": "1Gi"}})
+    fixed = render(MONITORING | {"decode": scaled})
+    assert list_objects(objects, "prefill") == list_objects(objects, "decode") == list_objects(fixed, "both") == {}
+    expected = {(kind, name.replace("decode", "both")) for kind, name in list_objects(fixed, "decode")}
+    assert list_objects(objects, "both").keys() == expected
+
+    words = get_container(objects, "both", "sidecar")["args"]
+    arguments = [word.replace("$(POD_IP)", "10.0.0.2").replace("$(POD_NAME)", "pod") for word in words]
+    sidecar = parse(DaemonConfig, arguments, {}, prog="daemon")
+    assert (sidecar.role, sidecar.store_bytes) == (Role.BOTH, 1 << 30)
+    hook = get_container(objects, "both", "engine")["lifecycle"]["preStop"]["exec"]["command"]
+    assert {"kvferry-both", "drain"} < set(hook)
+
+    scaler = objects["ScaledObject", "kvferry-both"]["spec"]
+    [trigger] = scaler["triggers"]
+    assert (scaler["scaleTargetRef"]["name"], trigger["metadata"]["threshold"]) == ("kvferry-both", "0.7")
+    assert 'kvferry_pool_pressure{namespace="default",service="kvferry-router",role="both"}' in trigger["metadata"]["query"]
+
+
+def test_moving_to_one_pool_restarts_no_pod_and_cuts_off_none_that_drains():
+    fixed, mixed, pool = (render({"roles": roles}) for roles in (["prefill", "decode"], ["prefill", "decode", "both"], ["both"]))
+    for before, after, kept in (
+        (fixed, mixed, ("router", "redis", "prefill", "decode")),
+        (mixed, pool, ("router", "redis", "both")),
+    ):
+        for component in kept:
+            assert find_workload(before, f"kvferry-{component}") == find_workload(after, f"kvferry-{component}")
+    engines = {"prefill", "decode", "both"}
+    assert [list_peers(mixed, role, 7200) for role in engines] == [engines] * 3
+    assert list_peers(pool, "both", 7200) == engines
+    assert list_peers(pool, "redis", 6379) == {"router", *engines}
+
+
+def test_values_of_a_release_without_roles_still_render():
+    """``helm upgrade --reuse-values`` omits the defaults that the installed release did not have."""
+    assert render({"roles": None, "both": None}).keys() == render({}).keys()
+    assert ("Deployment", "kvferry-both") in render(POOL | {"both": None})
+
+
+def test_pool_values_override_shared_ones_and_size_the_routers():
+    own = {"replicas": 201, "engine": {"nodes": 2, "tensorParallelSize": 16}}
+    objects = render(
+        POOL | {"both": own, "pod": {"spec": {"hostNetwork": True}}, "networkPolicy": {"nodeCidrs": ["10.0.0.0/16"]}}
+    )
+    assert objects["LeaderWorkerSet", "kvferry-both-lws"]["spec"]["replicas"] == 201
+    assert get_container(objects, "router", "router")["resources"]["requests"]["memory"] == "2026Mi"
+    rules = objects["NetworkPolicy", "kvferry-both"]["spec"]["ingress"]
+    assert {"ipBlock": {"cidr": "10.0.0.0/16"}} in rules[-1]["from"]
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        (POOL | {"engine": {"kind": "sglang"}}, "SGLang's roles are fixed"),
+        ({"roles": ["prefill"]}, "roles must include both, or prefill and decode"),
+        ({"roles": ["pool"]}, "roles"),
+        ({"roles": ["decode", "both"], "both": {"engine": {"connector": {"device_path": "nixl"}}}}, "decode but nixl for both"),
+    ],
+)
+def test_roles_that_cannot_serve_are_refused(values, message):
+    with pytest.raises(HelmError, match=message):
+        render(values)
+
+
+def test_pool_installs_and_its_values_cause_a_warning_until_roles_names_it(apiserver):
+    namespace = apiserver.create_namespace("restricted")
+    values = {"both": {"replicas": 4}}
+    assert "have no effect until `roles` includes it" in apiserver.install(namespace, values)
+    assert "WARNING" not in apiserver.install(namespace, values | POOL)
+    assert apiserver.create_pods(namespace).keys() == {"kvferry-router", "kvferry-redis", "kvferry-both"}
