@@ -114,21 +114,21 @@ async def test_stream_is_retried_if_its_handoff_fails(agents, path, has_plugin):
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
-async def test_stream_is_not_retried_if_its_handoff_is_aborted(agents, side):
-    decode = agents.decodes[0]
-    aborting = agents.prefill if side == "prefill" else decode
-    assert_idle(agents.prefill, decode)
+async def test_stream_is_not_retried_if_its_handoff_is_aborted(fleet, side):
+    """The prompt takes seven steps, because a scheduler reads an abort only between steps, and ignores one after the last."""
+    case = build_case(RESPONSES, 4, input="x" * 800, cache_salt=f"aborted on {side}")
+    assert_idle(fleet.prefill, fleet.decode)
     async with (
-        cutting(agents.prefill.url, decode.url, engine=Engine.SGLANG) as (router, _),
+        cutting(fleet.prefill.url, fleet.decode.url, engine=Engine.SGLANG) as (router, _),
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        with slowed(agents.prefill, 4):
-            reading = asyncio.create_task(sdks.read(*build_case(RESPONSES, 4)))
-            await eventually(lambda: count_held(decode), "the request waits for its KV", 60)
-            aborting.post("/abort_request", abort_all=True).raise_for_status()
-            events = await reading
+        with slowed(fleet.prefill, 2):
+            reading = asyncio.create_task(sdks.read(*case))
+            await eventually(lambda: count_held(fleet.prefill) and count_held(fleet.decode), "both have the request", 60)
+            getattr(fleet, side).post("/abort_request", abort_all=True).raise_for_status()
+        events = await reading
     assert events[-1]["type"] == "response.failed"
-    assert_idle(agents.prefill, decode)
+    assert_idle(fleet.prefill, fleet.decode)
 
 
 async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(agents):
