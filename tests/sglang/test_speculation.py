@@ -1,40 +1,23 @@
 """EAGLE on real SGLang: a drafter's KV is handed off, stored under keys that cover the next token, found and audited."""
 
-import json
 import random
 from types import SimpleNamespace
 
 import pytest
-import torch
-from safetensors.torch import load_file, save_file
 
 from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, get_place
 from tests.sglang.checks import PROMPTS, flush
 from tests.sglang.reference import Reference
 from tests.sglang.servers import PAGE_SIZE, wait_until
-from tests.support.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_eagle
 
 PAIR = ("prefill", "decode")
-
-
-def write_drafter(directory):
-    tiny_llama(directory, seed=1, num_hidden_layers=1)
-    config = json.loads((directory / "config.json").read_text())
-    (directory / "config.json").write_text(json.dumps(config | {"architectures": ["LlamaForCausalLMEagle"]}))
-    saved = load_file(directory / "model.safetensors")
-    weights = {name.removeprefix("model."): each.clone() for name, each in saved.items() if "layers" in name}
-    del weights["layers.0.input_layernorm.weight"]
-    size = config["hidden_size"]
-    weights["fc.weight"] = torch.randn(size, 2 * size, generator=torch.Generator().manual_seed(0)) / 8
-    weights["fc.bias"] = torch.zeros(size)
-    save_file(weights, directory / "model.safetensors")
-    return directory
 
 
 @pytest.fixture(scope="module")
 def eagle(servers):
     settings = {"algorithm": "EAGLE", "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
-    settings["draft-model-path"] = write_drafter(servers.directory / "drafter")
+    settings["draft-model-path"] = tiny_eagle(servers.directory / "drafter", is_for_sglang=True)
     flags = [f"--speculative-{name}={value}" for name, value in settings.items()]
     disk = f"--disk-dir={servers.directory / 'disk'}", "--disk-bytes=64MiB"
     router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")

@@ -6,9 +6,11 @@ lost, stale or misplaced KV page shows in the tokens. The tokenizer is one token
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 import torch
+from safetensors.torch import load_file, save_file
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from transformers import (
     AutoModelForCausalLM,
@@ -39,6 +41,7 @@ __all__ = [
     "VOCAB_SIZE",
     "add_tool_calls",
     "tiny_deepseek",
+    "tiny_eagle",
     "tiny_gemma3",
     "tiny_gpt_oss",
     "tiny_llama",
@@ -89,6 +92,22 @@ _TOOL_CALLS = (
 def tiny_llama(directory: Path, seed: int = 0, **overrides: Any) -> Path:
     """A Llama of 3 layers, 4 query and 2 KV heads of 16, in float32. ``overrides`` are fields of LlamaConfig."""
     return _save(directory, seed, LlamaForCausalLM, LlamaConfig(**{**_SHAPE, **overrides}))
+
+
+def tiny_eagle(directory: Path, *, is_for_sglang: bool, **overrides: Any) -> Path:
+    """An EAGLE drafter of one layer for :func:`tiny_llama`. SGLang needs its own architecture name, and a bias."""
+    tiny_llama(directory, seed=1, num_hidden_layers=1, **overrides)
+    config = json.loads((directory / "config.json").read_text())
+    saved = load_file(directory / "model.safetensors")
+    weights = {name.removeprefix("model."): each.clone() for name, each in saved.items() if "layers" in name}
+    del weights["layers.0.input_layernorm.weight"]
+    size = config["hidden_size"]
+    weights["fc.weight"] = torch.randn(size, 2 * size, generator=torch.Generator().manual_seed(0)) / 8
+    if is_for_sglang:
+        (directory / "config.json").write_text(json.dumps(config | {"architectures": ["LlamaForCausalLMEagle"]}))
+        weights["fc.bias"] = torch.zeros(size)
+    save_file(weights, directory / "model.safetensors")
+    return directory
 
 
 def tiny_mistral(directory: Path, seed: int = 0, window: int = 100) -> Path:
