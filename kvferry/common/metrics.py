@@ -84,6 +84,13 @@ TABLE: tuple[Metric, ...] = (
         "unsupported or failed. Also the requests of a leaving instance that have moved, or have stayed because that failed or "
         "they finished first. Either is cancelled if the client leaves meanwhile.",
     ),
+    Metric(
+        "duty_moves",
+        Kind.COUNTER,
+        ("outcome",),
+        "Moves of running requests off an instance whose duty is to prefill or whose KV cache is overfull, by outcome: moved, "
+        "or stayed (the request goes on where it was). Neither is a failure.",
+    ),
     Metric("directory_up", Kind.GAUGE, (), "0 if the router's last attempt to list the directory's nodes failed, otherwise 1."),
     Metric("inflight_bytes", Kind.GAUGE, (), "Size of the bodies that the router holds for the requests in flight."),
     Metric(

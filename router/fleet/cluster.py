@@ -130,6 +130,7 @@ class Cluster:
             while True:
                 self._start_probes(backend, tasks)
                 await asyncio.sleep(_POLL_SECONDS)
+                self.scheduler.pools.update(self.clock.now())
                 self._log_mismatches()
                 self._follow_loading()
                 self._log_gaps()

@@ -74,6 +74,8 @@ class Record:
         rejects_key: It refuses the key in ``--engine-api-key-file``. It stays ready, because clients may send their own.
         features_off: The optional features that it runs without. They do not affect its readiness.
         duty: The work that placement prefers to give it, if its role is ``both``. It has had that since ``duty_since``.
+        keeps_kv: False while its prefill responses name no KV to hand off.
+        is_isolated: It has a duty but can take part in no hand-off, so it serves whole requests.
     """
 
     instance: Instance
@@ -92,6 +94,8 @@ class Record:
     batch: Batch = field(default_factory=Batch)
     duty: Role | None = None
     duty_since: float = -math.inf
+    keeps_kv: bool = True
+    is_isolated: bool = False
 
     @property
     def is_decoding(self) -> bool:

@@ -123,13 +123,15 @@ class Run(Generic[T]):
         self._has_left_stalled = False
         self._may_bypass = False
         self._has_decoded = False
+        self._num_optional_moves = 0
         self.current_move: Move | None = None
         self.destination: Pair | None = None
         self._end: steps.End | None = None
 
     @property
     def attempts(self) -> int:
-        return self._machine.attempt
+        """The number of attempts so far. An optional move is none, because nothing has failed."""
+        return self._machine.attempt - self._num_optional_moves
 
     @property
     def num_failovers(self) -> int:
@@ -167,6 +169,11 @@ class Run(Generic[T]):
         """Whether the request can migrate to another instance: it is decoding, not yet migrating, and not pinned in place."""
         is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)
         return self._machine.state is State.DECODING and is_free and not self.current_move
+
+    @property
+    def is_splittable(self) -> bool:
+        """Whether the scheduler has placed the request, and was free to give it a hand-off."""
+        return self._only is None and not (self._demand.aggregated or self._demand.only)
 
     @property
     def is_moving(self) -> bool:
@@ -274,21 +281,28 @@ class Run(Generic[T]):
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
 
-    def move(self, target: str, offer: Offer | None = None, seconds: float = math.inf) -> bool:
+    def move(self, target: str, offer: Offer | None = None, seconds: float = math.inf, *, is_optional: bool = False) -> bool:
         """Start moving the request to the decode instance ``target``, or return False if it cannot move now.
 
         The target has at most ``seconds`` to produce the next token. The caller must run that timer, and cancel the move with
-        :meth:`stay` when it expires.
+        :meth:`stay` when it expires. With ``is_optional``, the request's instance is not leaving.
         """
         if not self.may_move or self.pair is None:
             return False
-        leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
         self._failures.close_interruption("resumed")
-        self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
+        span = None
+        if is_optional:
+            self._num_optional_moves += 1
+            span = self.timeline.begin("move", self._now())
+        else:
+            leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
+            self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
         # Give the migration at most half of the time until the request's deadline, because it pauses the output and must not
         # cause a timeout.
         seconds = min(seconds, self.seconds_left() / 2)
-        self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
+        self.current_move = Move(
+            self.pair, self._attempt, self.feedback, target, offer, seconds, is_optional=is_optional, span=span
+        )
         self._handle(steps.Moved())
         return True
 
@@ -313,6 +327,8 @@ class Run(Generic[T]):
         move = self.current_move
         if move and self._machine.state is State.DECODING:
             self.last_token_at = self._now()
+            if move.is_optional:
+                self._cluster.metrics.counter("duty_moves").labels("moved").inc()
             self._failures.close_interruption("moved" if move.target else "resumed")
             self._handle(steps.TookOver())
 
@@ -363,6 +379,8 @@ class Run(Generic[T]):
         move = self.current_move
         assert move is not None  # noqa: S101 - the state machine holds its source
         self.current_move = None
+        if move.span:
+            move.span.end = self._now()
         move.ended.set_result(None)
         return move
 
@@ -381,6 +399,10 @@ class Run(Generic[T]):
         self.pair = move.pair
         self._attempt = move.attempt
         self.feedback = move.feedback
+        if move.is_optional:
+            self._cluster.metrics.counter("duty_moves").labels("stayed").inc()
+            log.debug("a request stays on its instance: %s", shown(request=self.id, target=move.target, why=error))
+            return
         self._failures.note_stay(error)
         if move.target is None and (error is None or error.reason is Reason.NO_WORKERS or self._failures.was_refused):
             self._has_left_stalled = False
@@ -628,7 +650,11 @@ class Run(Generic[T]):
         # decode instance, so the prefill instance is not at fault.
         if self.offer and error.where.stage is Stage.HANDOFF:
             return
-        if self.pair is not None and self._only is None:
+        if self.pair is None or self._only is not None:
+            return
+        if self.current_move and self.current_move.is_optional:  # The request keeps all its options for a later failover.
+            self._cluster.report_failure(self.pair, error, self._demand.model)
+        else:
             self._failures.blame(self.pair, part, error, self._demand.model)
 
     def _report_success(self) -> None:

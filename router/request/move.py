@@ -14,6 +14,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.base import Attempt
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request.feedback import Feedback
+from kvferry.router.request.timeline import Span
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +34,8 @@ class Move:
         has_lost_source: The request has failed on the source. It cannot return there, so ``seconds`` no longer applies.
         has_stayed: The migration has ended, and the request is still on its source.
         error: Why the migration failed. It is None if it was cancelled because the source finished or recovered first.
+        is_optional: The source stays in service. The request then moves only with its KV, and neither outcome is a failure.
+        span: The entry of an optional move in the request's timeline.
     """
 
     pair: Pair
@@ -45,3 +48,5 @@ class Move:
     has_lost_source: bool = False
     has_stayed: bool = False
     error: KvferryError | None = None
+    is_optional: bool = False
+    span: Span | None = None

@@ -37,6 +37,7 @@ class TtftStage(StrEnum):
 
 # A stage of the time to first token, and the time at which that stage ends.
 _Boundary = tuple[TtftStage, float]
+_PAUSES = ("failover", "move")
 _NO_SECONDS = dict.fromkeys(TtftStage, 0.0)
 
 
@@ -48,8 +49,8 @@ def split_ttft(
     ``pair`` has the instances of the request's last attempt, and ``report`` describes that attempt's KV transfer.
     """
     spans = [span for span in timeline.spans if span.start <= first_token_at]
-    if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
-        report = None  # The request failed over after its first token, so the last attempt's KV transfer is not part of the TTFT.
+    if any(span.name in _PAUSES and span.end > first_token_at for span in timeline.spans):
+        report = None  # The request changed instances after its first token, so its last KV transfer is not part of the TTFT.
     seconds = _NO_SECONDS.copy()
     position = arrived
     for stage, boundary in _list_boundaries(timeline, spans, first_token_at, pair, report):
@@ -73,7 +74,7 @@ def _list_boundaries(
             calls.clear()
             if not boundaries:
                 boundaries += [(TtftStage.PARSE, span.start), (TtftStage.LOOKUP, span.end)]
-        elif span.name != "failover":
+        elif span.name not in _PAUSES:
             if not calls:
                 boundaries.append((waiting, span.start))
                 waiting = TtftStage.RETRY

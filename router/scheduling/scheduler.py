@@ -155,7 +155,8 @@ class Scheduler:
         self.pools.update(now)
         for classes in find_candidates(self.registry, demand, failures, now):
             if not demand.is_prefill_only and any(self._find_pool_with_duties(each) for each in classes):
-                yield prefer_duties(classes, self._create_forecast(demand, classes[0], now))
+                min_decode_fraction = self.pools.find_min_decode_fraction(classes[0].decodes[0], demand.model)
+                yield prefer_duties(classes, self._create_forecast(demand, classes[0], now), min_decode_fraction)
             yield classes
 
     def _adapt_policy(self, candidates: Candidates) -> PlacementPolicy:

@@ -29,7 +29,7 @@ from kvferry.router.backends.proxy.openings import has_token
 from kvferry.router.backends.proxy.recording import Recorder
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.resume.backlog import Backlog
-from kvferry.router.backends.proxy.resume.moves import Movable
+from kvferry.router.backends.proxy.resume.movable import Movable
 from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
 from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, RefusedError, RolloutError
@@ -153,6 +153,7 @@ class ProxyAttempt(ABC, Generic[M]):
             return
         known = self._decode, self._run, trail, request.model, request.move_targets
         self._movable = Movable(*known, call.body, call.path, call.headers, request.num_samples)
+        self._movable.follows_duties = call.audit is None and self._run.is_splittable
         self._mover.add(self._movable)
 
     def _forbid_moves(self) -> None:

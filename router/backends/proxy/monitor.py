@@ -56,6 +56,7 @@ class ProxyMonitor:
         has_rust_frontend: Its API server is the engine's Rust one, which loads no plug-in.
         free_tokens: The room in its KV cache, less that of the requests that were moved there since it was last read.
         hit_tokens: The granularity of its cache hits, if that is not its block size.
+        has_other_connector: Its last prefill response came from a connector whose KV the router cannot release.
         has_states: Its model has recurrent layers.
         reports_hits: Whether its usage has the cached tokens, if it omits them for a miss too. Otherwise None.
         reset_at: When it last seemed to restart.
@@ -86,6 +87,7 @@ class ProxyMonitor:
         self.hit_tokens = self.num_computed = 0
         self.has_prefix_cache = True
         self.has_states = False
+        self.has_other_connector = False
         self.priority_rule = PriorityRule()
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf

@@ -30,7 +30,7 @@ from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import DispatchPlan, Obstacle, Route, is_at
 from kvferry.router.backends.vllm.response_ids import build_id
-from kvferry.router.fleet.blame import RolloutError, Scope, StoppingError, find_scope
+from kvferry.router.fleet.blame import RefusedError, RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request import steps
@@ -111,6 +111,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         origin = self._backend.monitors.get(self._run.origin or "")
         if origin and self._run.current_move:
             await self._fetch_from(origin, _FETCH_SHARE * self._run.current_move.seconds)
+        if self._run.current_move and self._run.current_move.is_optional and not self._has_moving_kv():
+            raise RefusedError("the source has not handed off the request's KV")
         if not self._is_prefilling:
             self._start_decode_clock()
         try:
@@ -173,6 +175,12 @@ class VllmAttempt(ProxyAttempt[Monitor]):
                 if not sending.done():
                     self._abandon(sending, is_named=claims[sample] is not None)
         self._release_unfetched()
+
+    def _has_moving_kv(self) -> bool:
+        """Return whether kvferry's connector on the source keeps the KV of every sample. Others leave out that of the output."""
+        if not self._params or len(self._moving) != 1 + len(self._other_samples):
+            return False
+        return all(bodies.keepers(params)[1] for params in (self._params, *self._other_samples.values()))
 
     def _release_unfetched(self) -> None:
         """Release the moving KV that the target is not told about. Its source would otherwise wait for it before it exits."""
@@ -322,6 +330,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self.abort("the attempt ended during its prefill")
             return params
         self._feedback.note_prefill(answer)
+        self._monitors[self._prefill].keeping.note_prefill(is_kept=bool(params))
         self._backend.overlap.note_response(self._prefill, params, self._route)
         if not self._is_resumed:  # A resumed attempt's prompt includes earlier output, so its usage is not the client's.
             self._request.prefill_usage = usage

@@ -76,7 +76,9 @@ class VllmBackend(ProxyBackend[Monitor]):
         monitor = self.monitors[pair.decode.name]
         record = self.cluster.registry.records.get(pair.decode.name)
         is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
-        follows_load = self._is_predictive or is_shared
+        # Duties follow the load of all routers, and only a scrape shows that of routers which share no directory.
+        has_duty = bool(record and record.duty)
+        follows_load = self._is_predictive or is_shared or has_duty
         try:
             await monitor.check(follows_events=self.history is not None, follows_load=follows_load, fleet=self.monitors.values())
         except PeerUnavailableError:
@@ -84,6 +86,8 @@ class VllmBackend(ProxyBackend[Monitor]):
             raise
         finally:
             self._move_requests(monitor)
+        if monitor.keeping.take_turn():
+            _ = self.cluster.spawn(self._probe_keeping(monitor))
         if self._mixed_models.intersection(monitor.instance.models):
             await monitor.refresh_fingerprint()
         if self.history is not None:
@@ -99,6 +103,7 @@ class VllmBackend(ProxyBackend[Monitor]):
                     self.cluster.report_failure(failing, recast(error, RolloutError), adapter)
                 continue
             self.suspend(failing, error, _SUSPENSION_SECONDS[:num_suspensions][-1])
+        self.mover.rebalance(pair.decode.name)
 
     async def fetch_weight_salts(self, labels: Collection[str]) -> dict[str, str]:
         """Return the salt of each instance's current weights in block keys, by label. It omits those that cannot report one."""
@@ -149,6 +154,10 @@ class VllmBackend(ProxyBackend[Monitor]):
         name, addresses = keepers(params)
         for address in dict.fromkeys(addresses):
             _ = self.cluster.spawn(_decline(name, address))
+
+    async def _probe_keeping(self, monitor: Monitor) -> None:
+        if params := await monitor.keeping.probe(monitor.instance.models[0]):
+            self.release(params)
 
     async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
         status, _ = await client.fetch(ABORT_PATH, headers, write({"request_ids": list(ids)}))

@@ -35,6 +35,7 @@ from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
+from kvferry.router.backends.vllm.keeping import Keeping
 from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
@@ -83,7 +84,6 @@ class Monitor(ProxyMonitor):
 
     Attributes:
         connectors: The rank addresses that its recent prefill responses named. One URL may have several engines behind it.
-        has_other_connector: Its last prefill response came from a connector whose KV the router cannot release.
         dp_ranks: vLLM's numbers for its data-parallel engines. Under hybrid load balancing, they need not start at 0.
         num_aborted: The requests that the engine itself has aborted, as last seen.
         first_tokens: Its hand-offs by the outcome for their first token, once its metrics have been read.
@@ -94,8 +94,8 @@ class Monitor(ProxyMonitor):
         super().__init__(client, role, cluster, VLLM)
         self._scraper = Scraper(client)
         self.handoffs = HandoffHealth()
+        self.keeping = Keeping(client, cluster)
         self.connectors: dict[tuple[str, ...], None] = {}
-        self.has_other_connector = False
         self.dp_ranks: list[int] = []
         self.num_aborted = 0.0
         self.first_tokens: Counter[str] | None = None

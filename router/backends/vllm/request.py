@@ -81,6 +81,8 @@ class VllmRequest(ProxyRequest[VllmBackend]):
     def _create_attempt(self, pair: Pair) -> VllmAttempt:
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
         reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
+        if flight and flight.decode.is_isolated:
+            reason = "no_prefill_server"
         if not self.run.is_moving:
             self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
         attempt = VllmAttempt(self, self._backend, pair)

@@ -23,6 +23,9 @@ _OVERFULL = 0.96
 _MAX_TARGET_FILL = 0.88
 # Most brief responses end by themselves within this time after a change of duty.
 _GRACE_SECONDS = 3.0
+# A move takes several steps, and the stream would free its KV soon anyway.
+_MIN_TOKENS_LEFT = 32
+_MAX_TRANSFER_SECONDS = 1.0
 
 
 def count_excess_tokens(record: Record, num_routers: int, now: float) -> float:
@@ -34,6 +37,11 @@ def count_excess_tokens(record: Record, num_routers: int, now: float) -> float:
         num_used = backlog.decode_tokens - backlog.awaiting_tokens + backlog.unseen_tokens
         return max(0.0, num_used - _OVERFULL * backlog.capacity_tokens) / num_routers
     return 0.0
+
+
+def is_worth_moving(num_tokens_left: float, transfer_seconds: float) -> bool:
+    """Return whether a stream should pause for a move, given the tokens until its limit and the time to transfer its KV."""
+    return num_tokens_left >= _MIN_TOKENS_LEFT and transfer_seconds <= _MAX_TRANSFER_SECONDS
 
 
 def choose_target(source: Record, num_tokens: float, records: Iterable[Record], profile: Profile) -> Record | None:

@@ -13,6 +13,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.moves import choose_target
 from kvferry.router.scheduling.duties.needs import Needs
+from kvferry.router.scheduling.duties.obstacles import Stranded, explain_isolation
 from kvferry.router.scheduling.duties.roster import Roster
 from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.types import Role
@@ -40,6 +41,7 @@ class Pool:
 
     Attributes:
         tpot_objective: In seconds. It is the operator's, or else derived from the model's step time.
+        partial_models: The adapters and aliases that only some of its instances have.
     """
 
     model: str
@@ -48,6 +50,8 @@ class Pool:
     roster: Roster = field(default_factory=Roster)
     tpot_objective: float = 0.0
     has_duties: bool = False
+    stranded: Stranded = field(default_factory=Stranded)
+    partial_models: Container[str] = ()
 
 
 class Pools:
@@ -73,6 +77,13 @@ class Pools:
     def find(self, record: Record) -> Pool | None:
         return self._by_record.get(record)
 
+    def find_min_decode_fraction(self, record: Record, model: str) -> float:
+        """Return the fraction of a model's instances that its streams must be able to use, whatever their duties are."""
+        pool = self._by_record.get(record)
+        if pool is None or model not in pool.partial_models:
+            return 0.0
+        return sum(each.is_decoding for each in pool.records) / len(pool.records)
+
     def choose_target(self, source: Record, num_tokens: float, allowed: Container[Record] | None = None) -> Record | None:
         """Return the instance of its pool to which a stream of ``num_tokens`` can move, among those that are ``allowed``."""
         pool = self._by_record.get(source)
@@ -94,8 +105,8 @@ class Pools:
             pool.tpot_objective = self._tpot_objective or _MAX_SLOWDOWN * profile.step.predict(1.0, 1.0, 0.0)
             pool.needs.update(pool.records, profile, pool.tpot_objective, seconds)
             if self._assigns_duties and instance.kv_format.engine == VLLM:
-                assigned = pool.roster.assign(pool.records, pool.needs, now)
-                duties |= {record: (duty, pool.roster.reason) for record, duty in assigned.items()}
+                assigned = self._assign(pool, now)
+                duties |= assigned
                 pool.has_duties = bool(assigned)
         self.has_duties = bool(duties)
         for record in self._registry.records.values():
@@ -104,6 +115,21 @@ class Pools:
                 record.duty = duty
                 record.duty_since = now
                 self.changes.append(DutyChange(now, record.instance.name, duty, reason))
+
+    def _assign(self, pool: Pool, now: float) -> dict[Record, tuple[Role, str]]:
+        """Return the duty of each instance of role ``both``, and why. The roster divides those whose hand-offs can work."""
+        duties = {}
+        for record in pool.records:
+            reason = explain_isolation(record) if record.instance.role is Role.BOTH else ""
+            record.is_isolated = bool(reason)
+            if reason:
+                duties[record] = Role.DECODE, reason
+        connected = [each for each in pool.records if not each.is_isolated]
+        assigned = pool.roster.assign(connected, pool.needs, now) if connected else {}
+        duties |= {record: (duty, pool.roster.reason) for record, duty in assigned.items()}
+        for record in pool.stranded.find(connected, assigned, self._registry.is_blocked, now):
+            duties[record] = Role.DECODE, "Its hand-offs to all instances that decode are suspended."
+        return duties
 
     def _regroup(self) -> None:
         """Find the current pools. Each continues the one to which most of its instances belonged."""
@@ -115,8 +141,14 @@ class Pools:
             pool = max(dict.fromkeys(earlier), key=earlier.count, default=None) or Pool(records[0].instance.models[0], records)
             unclaimed.discard(pool)
             pool.records = records
+            pool.partial_models = _find_partial_models(records)
             self.pools.append(pool)
         self._by_record = {record: pool for pool in self.pools for record in pool.records}
+
+
+def _find_partial_models(records: Iterable[Record]) -> set[str]:
+    listings = [set(models) for models in {each.instance.models for each in records}]
+    return set.union(*listings) - set.intersection(*listings)
 
 
 def _group_compatible(records: Iterable[Record]) -> list[list[Record]]:

@@ -1,24 +1,22 @@
-"""Moves the requests of a leaving decode instance to others that have room for them."""
+"""Keeps the requests that can move, and moves those of a leaving decode instance to others that have room for them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
-import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
 
 from kvferry.common.backoff import compute_delay
-from kvferry.common.protocol.features import OptionalFeature
-from kvferry.common.protocol.trails import MOVE_HEADROOM, Action, Feature, Offer, Record
-from kvferry.errors import DeadlineExceededError, KvferryError, Stage
-from kvferry.router.backends.proxy.bodies import is_set, write
+from kvferry.common.protocol.trails import Action, Feature, Offer
+from kvferry.errors import Stage
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.backends.proxy.raw import Raw
-from kvferry.router.backends.proxy.resume.trail import Trail
+from kvferry.router.backends.proxy.resume.handover import Handover
+from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
+from kvferry.router.backends.proxy.resume.rebalancing import Rebalancer
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.dispatch import Run
@@ -27,12 +25,9 @@ from kvferry.router.request.move import Move
 
 __all__ = ["Movable", "Mover", "has_media_url"]
 
-_QUERY_SECONDS = 2.0
 # How long a target has to take over, during which a stream pauses. It doubles with each try, in case the KV must be recomputed.
 _FIRST_MOVE_SECONDS = 15.0
 _MAX_MOVE_SECONDS = 40.0  # Load balancers commonly close a stream after 50 or 60 s of silence.
-_FIRST_TAKEOVER_POLL_SECONDS = 0.05
-_MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
 _CATCH_UP_SECONDS = 2.0
 _POLL_SECONDS = 0.01
@@ -40,47 +35,6 @@ _POLL_SECONDS = 0.01
 _FIRST_BACKOFF_SECONDS = 4.0
 # The delay applies to all instances after this many tries, and doubles after as many more, because a whole fleet may differ.
 _TRIES_PER_BACKOFF = 3
-# Quotes inside JSON strings are escaped, so the text of a message cannot match.
-_MEDIA_URL = re.compile(
-    rb'"(?:(?:image|video|audio|file)_url":|(?:(?:image|video|audio)_url|source)":\{[^{}]{0,200}?"url":)"(?!data:)'
-)
-
-
-def has_media_url(body: Mapping[str, Any]) -> bool:
-    """Return whether an engine must download a part of the prompt. By now, the URL may have expired or have other content."""
-    parts = (body.get("messages"), body.get("input"))
-    try:
-        return any(_MEDIA_URL.search(each.text if type(each) is Raw else write(each)) for each in parts)
-    except ValueError:  # The request has just ended and released its buffer.
-        return False
-
-
-class Movable(msgspec.Struct, eq=False):
-    """An attempt with one prompt, which runs on the decode instance ``name``.
-
-    Attributes:
-        path: With ``headers``, how to ask that instance for a snapshot or an offer.
-        tried: How often its request has failed to move to each instance since it last moved.
-        is_asking: Whether a move is being prepared or has started.
-        must_stay: Whether a move could lose the request. It is None until the instance leaves, because finding out takes time.
-    """
-
-    name: str
-    run: Run[Any]
-    trail: Trail
-    model: str
-    tried: dict[str, int]
-    body: Mapping[str, Any]
-    path: str
-    headers: Mapping[str, str]
-    num_samples: int = 1
-    is_asking: bool = False
-    must_stay: bool | None = None
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the request streams. Its trail is then up to date, so a move needs no snapshot."""
-        return is_set(self.body, "stream")
 
 
 class Mover:
@@ -91,16 +45,24 @@ class Mover:
         self._monitors = monitors
         self._leaving: Collection[str] = ()
         self._attempts: dict[Movable, float] = {}  # When each started, or last failed to move.
+        self._handover = Handover(cluster, monitors)
+        self._rebalancer = Rebalancer(cluster, monitors, self._attempts)
 
     def add(self, attempt: Movable) -> None:
         self._attempts[attempt] = self._cluster.clock.now()
 
     def remove(self, attempt: Movable) -> None:
         del self._attempts[attempt]
+        self._rebalancer.forget(attempt)
+
+    def rebalance(self, name: str) -> None:
+        """Start the moves that an instance's duty calls for. Call this after each health check that it has passed."""
+        self._rebalancer.relieve(name)
 
     def sweep(self, leaving: Collection[str]) -> None:
         """Start moving whatever can be moved now. Call this again for requests that had no output or no place to go."""
         self._leaving = leaving
+        self._rebalancer.leaving = leaving
         for attempt in [each for each in self._attempts if each.name in leaving] if leaving else ():
             if attempt.must_stay is None:
                 attempt.must_stay = has_media_url(attempt.body)
@@ -108,7 +70,7 @@ class Mover:
                 continue
             if targets := self._list_targets(attempt, needs_output=attempt.is_stream):
                 attempt.is_asking = True
-                num_reserved = self._reserve(attempt, targets[0])
+                num_reserved = self._handover.reserve(attempt, targets[0])
                 _ = self._cluster.spawn(self._move(attempt, targets[0], num_reserved))
 
     async def move_one(self, run: Run[Any]) -> Move | None:
@@ -121,34 +83,17 @@ class Mover:
         attempt.tried[target] = _TRIES_PER_BACKOFF  # No client waits, so the target gets the longest time.
         return await self._move(attempt, target, num_reserved=0)
 
-    def _reserve(self, attempt: Movable, target: str) -> float:
-        """Reserve KV capacity on the target until its next load report, and return the reserved tokens."""
-        num_tokens = _count_room(attempt.trail)
-        # Every router has read the same load report, so each may use only its share of the room.
-        if not self._checks_room(target):
-            num_tokens *= self._cluster.peers.count_routers()
-        self._monitors[target].free_tokens -= num_tokens
-        return num_tokens
-
-    def _checks_room(self, name: str) -> bool:
-        """Return whether an instance itself refuses the moves that do not fit."""
-        record = self._cluster.registry.records[name]
-        is_off = any(each.feature == OptionalFeature.MOVE_ADMISSION for each in record.features_off)
-        return record.instance.can_prove and not is_off
-
     async def _move(self, attempt: Movable, target: str, num_reserved: float) -> Move | None:
         """Try to move an attempt with its KV, and then without if only the hand-off has failed."""
         try:
-            if not attempt.trail.prompt and self._has(attempt.name, Feature.PROOF):
-                prompt = await self._ask(attempt, attempt.name, Action.PROMPT)
-                attempt.trail.prompt = prompt.decode(errors="replace") if prompt.startswith(b"[") else ""
-            offer = await self._request_offer(attempt) if self._has(target, Feature.OFFERS) else None
+            await self._handover.fetch_prompt(attempt)
+            offer = await self._request_offer(attempt) if self._handover.has(target, Feature.OFFERS) else None
             await self._update_trail(attempt, offer)
             if target in self._monitors:  # Its room is checked again, now that the trail has the request's length.
                 self._monitors[target].free_tokens += num_reserved
             move = await self._hand_over(attempt, target, offer)
-            if offer and (move is None or move.has_stayed) and self._has(attempt.name, Feature.PROOF):
-                await self._ask(attempt, attempt.name, Action.WITHDRAW)
+            if offer and (move is None or move.has_stayed) and self._handover.has(attempt.name, Feature.PROOF):
+                await self._handover.ask(attempt, attempt.name, Action.WITHDRAW)
             if move and move.offer and move.error and move.error.where.stage is Stage.HANDOFF:
                 await self._update_trail(attempt, None)
                 move = await self._hand_over(attempt, target, None) or move
@@ -162,16 +107,17 @@ class Mover:
         return move
 
     async def _request_offer(self, attempt: Movable) -> Offer | None:
-        if self._has(attempt.name, Feature.OFFERS):
+        if self._handover.has(attempt.name, Feature.OFFERS):
             with contextlib.suppress(msgspec.DecodeError):
-                return msgspec.json.decode(await self._ask(attempt, attempt.name, Action.OFFER, _OFFER_SECONDS), type=Offer)
+                return msgspec.json.decode(
+                    await self._handover.ask(attempt, attempt.name, Action.OFFER, _OFFER_SECONDS), type=Offer
+                )
         return None
 
     async def _update_trail(self, attempt: Movable, offer: Offer | None) -> None:
         """Bring the trail up to the source's output. A request that does not stream has none if there is no snapshot."""
         if not attempt.is_stream:
-            snapshot = await self._ask(attempt, attempt.name, Action.SNAPSHOT)
-            attempt.trail.adopt(snapshot if snapshot.startswith(b"[") else b"[]")
+            await self._handover.fetch_snapshot(attempt)
         elif offer and offer.is_suspended:
             await self._catch_up(attempt, offer.num_output_tokens)
 
@@ -184,33 +130,8 @@ class Mover:
         run.move(target, offer, seconds)
         if (move := run.current_move) is None:
             return None
-        self._reserve(attempt, target)
-        with contextlib.suppress(TimeoutError):
-            async with running_timeout(move.seconds):
-                await self._wait_for_end(attempt, target, move)
-        if move.has_lost_source:  # A failover would only repeat the target's work.
-            await self._wait_for_end(attempt, target, move)
-        if not move.ended.done():
-            run.stay(DeadlineExceededError(f"the target produced no token in {move.seconds:.3g} s"))
+        await self._handover.supervise(attempt, target, move)
         return move
-
-    async def _wait_for_end(self, attempt: Movable, target: str, move: Move) -> None:
-        if not attempt.is_stream:
-            await self._poll_target(attempt, target, move)
-        await asyncio.wait((move.ended,))
-
-    async def _poll_target(self, attempt: Movable, target: str, move: Move) -> None:
-        """Complete the move of a request that does not stream, once a snapshot shows that its target has produced a token."""
-        num_earlier = attempt.trail.read_last().num_output_tokens
-        delay = _FIRST_TAKEOVER_POLL_SECONDS
-        await asyncio.wait((move.ended,), timeout=delay)
-        while not move.ended.done():
-            with contextlib.suppress(msgspec.DecodeError):
-                snapshot = msgspec.json.decode(await self._ask(attempt, target, Action.SNAPSHOT), type=Record)
-                if snapshot.num_output_tokens > num_earlier and not move.ended.done():
-                    attempt.run.take_over()
-            delay = min(2 * delay, _MAX_TAKEOVER_POLL_SECONDS)
-            await asyncio.wait((move.ended,), timeout=delay)
 
     async def _catch_up(self, attempt: Movable, num_tokens: int) -> None:
         """Wait briefly until a stream's trail has ``num_tokens``. If it does not, the hand-off is refused."""
@@ -222,20 +143,6 @@ class Mover:
                         return
                     await asyncio.sleep(_POLL_SECONDS)
 
-    async def _ask(self, attempt: Movable, name: str, action: Action, seconds: float = _QUERY_SECONDS) -> bytes:
-        """Return the answer of the instance ``name`` to a query about an attempt's request, or nothing if it has none."""
-        headers = {**attempt.headers, **attempt.trail.get_headers(action)}
-        body = write({"model": attempt.model})  # A gateway in front of the instance may route by it.
-        if monitor := self._monitors.get(name):
-            with contextlib.suppress(KvferryError, TimeoutError):
-                async with running_timeout(seconds):
-                    status, answer = await monitor.client.fetch(attempt.path, headers, body)
-                return answer if status == 200 else b""
-        return b""
-
-    def _has(self, name: str, feature: Feature) -> bool:
-        return name in self._monitors and feature in self._monitors[name].features
-
     def _list_targets(self, attempt: Movable, *, needs_output: bool) -> list[str]:
         """Return where an attempt can go now, best first. One that does not stream shows its output only in a snapshot."""
         attempt.run.recall()
@@ -245,7 +152,7 @@ class Mover:
         # After a failover, the trail has output before the instance has the KV. A move ends the prefill, so it could not stay.
         if attempt.is_stream and attempt.run.awaits_handoff:
             return []
-        targets = self._rank_instances(attempt, _count_room(trail))
+        targets = self._rank_instances(attempt, attempt.count_room())
         if not targets or trail.count_finished() >= attempt.num_samples:
             return []
         if trail.has_stale_kv():
@@ -265,7 +172,7 @@ class Mover:
         now = self._cluster.clock.now()
         waited = now - self._attempts[attempt]
         min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
-        ranks: dict[str, tuple[bool, int, bool, int]] = {}
+        ranks: dict[str, tuple[bool, int, bool, bool, int]] = {}
         for record in self._cluster.registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
             instance = record.instance
             if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
@@ -276,11 +183,5 @@ class Mover:
             num_backoffs = max(num_tries, min_tries)
             if not num_backoffs or waited >= compute_delay(num_backoffs, _FIRST_BACKOFF_SECONDS, math.inf):
                 must_recompute = origin.instance.kv_format.find_mismatch(instance.kv_format) is not None
-                ranks[instance.name] = (not instance.can_prove, num_tries, must_recompute, record.load)
+                ranks[instance.name] = (not instance.can_prove, num_tries, must_recompute, not record.is_decoding, record.load)
         return sorted(ranks, key=ranks.__getitem__)
-
-
-def _count_room(trail: Trail) -> float:
-    """Return the tokens for which a request's new instance needs room."""
-    last = trail.read_last()
-    return (1 + MOVE_HEADROOM) * (last.num_prompt_tokens + last.num_output_tokens)

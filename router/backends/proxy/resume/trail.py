@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -36,6 +38,7 @@ _EVENT_END = b"}\n\n"
 _CHUNK_END = _EVENT_END + b"\r\n"
 _SILENT_END = b",false]\n"  # Trailing defaults are omitted, so no other record ends like this.
 _STALE_KV = b'"has_stale_kv":true'
+_LIMIT = re.compile(rb'"max_tokens":(\d+)')
 _OBSTACLES = {
     "use_beam_search": "the request uses beam search",
     "background": "the response runs in the background",
@@ -112,6 +115,11 @@ class Trail:
             return _decode_record(self._lines[self._lines.rfind(b"\n", 0, -1) + 1 :])
         except msgspec.DecodeError:  # There is none yet.
             return Record()
+
+    def read_limit(self) -> float:
+        """Return the limit of each sample's output, or infinity if no record names it."""
+        found = _LIMIT.search(self._lines)
+        return int(found[1]) if found else math.inf
 
     def list_tokens(self) -> list[int]:
         """Return the output so far of a request with one sequence."""
