@@ -6,7 +6,7 @@ import contextlib
 import aiohttp
 import pytest
 
-from tests.support.daemons import eventually
+from tests.fakes.cluster import eventually
 from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment
@@ -23,16 +23,19 @@ pytestmark = [
 
 
 async def test_burst_is_handed_off_and_is_overtaken_by_an_urgent_request_and_by_another_tenant(tmp_path):
-    checkpoint = tiny_llama(tmp_path / "model")
+    checkpoint = tiny_llama(tmp_path / "model", head_dim=32)
     prompts = make_prompts("burst", 402, 40)
     expected = expected_tokens(checkpoint, prompts)
     finished = []
+    handed_off = set()
 
     async def generate(number, **fields):
         body = {"prompt": prompts[number], "max_tokens": len(expected[number]), "temperature": 0, **fields}
         async with session.post("/v1/completions", json=body | {"return_token_ids": True, "ignore_eos": True}) as response:
             result = await response.json()
         finished.append(number)
+        if result["kvferry"].get("kv_bytes"):
+            handed_off.add(number)
         return result["choices"][0]["token_ids"]
 
     async with contextlib.AsyncExitStack() as stack:
@@ -50,8 +53,11 @@ async def test_burst_is_handed_off_and_is_overtaken_by_an_urgent_request_and_by_
             timeout=aiohttp.ClientTimeout(),
             raise_for_status=True,
         )
-        async with session, decode.counts(received=402, lost=0):
+        num_received = await decode.read_counter("kvferry_received_prompts")
+        async with session, decode.counts(lost=0):
             burst = [asyncio.create_task(generate(number)) for number in range(400)]
             await eventually(lambda: len(finished) >= 20, "the burst is being served", 300)
             assert await asyncio.gather(*burst, generate(400, priority=-1), generate(401, kv_namespace="chat")) == expected
+        assert await decode.read_counter("kvferry_received_prompts") - num_received == len(handed_off)
+    assert handed_off >= set(range(401))  # The other tenant's short prompt may bypass the prefill instance.
     assert max(finished.index(400), finished.index(401)) < 200
