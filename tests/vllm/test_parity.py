@@ -36,7 +36,10 @@ FLAGS = ("--enable-prompt-tokens-details", "--enable-scale-out", "--enable-token
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 LARGE_IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * 10_000_000}}
 # The router answers these itself, for the whole fleet.
-NOT_PROXIED = {"/health", "/metrics", "/load", "/v1/load_lora_adapter", "/v1/unload_lora_adapter"}
+NOT_PROXIED = {
+    *("/health", "/metrics", "/load"),
+    *("/v1/load_lora_adapter", "/v1/unload_lora_adapter", "/adapters", "/adapters/{adapter_name}"),
+}
 # Fields that vLLM checks against others, or that shape the prompt. The router's edits for the prefill instance could break them.
 COMPLETION_FIELDS = {
     "truncated": {"truncate_prompt_tokens": 70, "truncation_side": "left"},
