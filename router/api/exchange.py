@@ -65,6 +65,8 @@ _SPARE_BYTES = 64 << 20
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8"}
 _LOGGABLE_ID = re.compile(r"[!-~]{1,128}")
 _ADMISSION = Where(stage=Stage.ADMISSION)
+# vLLM's and SGLang's calls that end requests. They make room, so a full router takes them too.
+_ABORT_PATHS = ("/inference/v1/abort_requests", "/abort_request")
 
 
 def get_idle_seconds(config: RouterConfig) -> float:
@@ -129,7 +131,7 @@ class Admission:
     async def _admit(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         exchange = Exchange(self, endpoint, request)
         try:
-            if rejection := self.cluster.gate.reject_if_full(len(self.running)):
+            if endpoint.path not in _ABORT_PATHS and (rejection := self.cluster.gate.reject_if_full(len(self.running))):
                 await exchange.fail(*rejection)
             else:
                 self.running.add(exchange)

@@ -166,6 +166,14 @@ async def test_queued_request_is_aborted_without_reaching_an_engine(fleet):
     assert (fleet.prefill.num_requests, fleet.decode.num_requests) == (1, 1)
 
 
+async def test_full_router_takes_an_abort(fleet):
+    await fleet.start_router(max_requests=1, max_queue=0)
+    running = await fleet.hold_in_decode("running")
+    assert (await fleet.send("refused")).status_code == 429
+    assert (await fleet.abort("running")).status_code == 200
+    assert_aborted(await running, "so far")
+
+
 async def test_request_in_prefill_is_aborted_and_its_id_can_be_reused(fleet):
     await fleet.start_router()
     request = await fleet.hold_in_prefill("mine")
