@@ -81,7 +81,7 @@ groups:
           severity: warning
         annotations:
           summary: "Requests for {{ $labels.model }} wait for {{ $value | humanizeDuration }} in the router's queue."
-          description: Add instances to the pool with the higher kvferry_pool_pressure.
+          description: Add instances of role both if the model has those, or else to the role with the higher kvferry_pool_pressure.
 
       - alert: KvferryWrongKv
         expr: increase(kvferry_audits_total{outcome="wrong"}[1h]) > 0

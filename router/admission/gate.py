@@ -120,9 +120,12 @@ class Gate:
         gauges = pressure, requests, tokens = [self._metrics.gauge(name) for name in _GAUGES]
         for gauge in gauges:
             gauge.clear()
+        self._scheduler.pools.update(self._now())
         for model, pool in measure_pressure(self._scheduler, self.controller, self._now(), others).items():
             pressure.labels(model, "prefill").set(pool.prefill)
             pressure.labels(model, "decode").set(pool.decode)
+            if pool.both is not None:
+                pressure.labels(model, "both").set(pool.both)
             requests.labels(model).set(pool.num_queued)
             tokens.labels(model).set(pool.queued_tokens)
 

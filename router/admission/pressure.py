@@ -1,4 +1,4 @@
-"""Measures how close each model's prefill and decode pools are to their limits, for autoscalers. Pure."""
+"""Measures how close each model's instances are to their limits, for autoscalers. Pure."""
 
 from __future__ import annotations
 
@@ -12,17 +12,25 @@ from msgspec import Struct
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Controller, Limits
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.types import Role
 
 __all__ = ["Pressure", "measure_pressure"]
 
+# The recent load only fades. It is rounded to these decimal places, so that an idle pool reaches 0.
+_DECIMALS = 2
+
 
 class Pressure(NamedTuple):
-    """The load of one model. At a ``prefill`` or ``decode`` value of 1, that pool starts to delay requests."""
+    """The load of one model. At a ``prefill`` or ``decode`` value of 1, that pool starts to delay requests.
+
+    Instances of role ``both`` count towards those by their duty. If the model has any, ``both`` is its load as one pool.
+    """
 
     prefill: float
     decode: float
     num_queued: int
     queued_tokens: int
+    both: float | None = None
 
 
 class Load(Struct, array_like=True):
@@ -74,11 +82,24 @@ def measure_pressure(scheduler: Scheduler, controller: Controller, now: float, o
             if any(record.pairs) and not record.was_probed:
                 pools.pop(record.instance.models[0], None)
     others = others or Work()
-    return {model: _measure_pool(model, records, scheduler, controller, others, now) for model, records in pools.items()}
+    # An engine that is still loading may not have named its model.
+    named = (each for each in scheduler.registry.records.values() if each.instance.models[0] or each.is_ready)
+    flexible = {each.instance.models[0] for each in named if each.instance.role is Role.BOTH}
+    return {
+        model: _measure_pool(model, records, scheduler, controller, others, now, is_flexible=model in flexible)
+        for model, records in pools.items()
+    }
 
 
 def _measure_pool(
-    model: str, records: Sequence[Record], scheduler: Scheduler, controller: Controller, others: Work, now: float
+    model: str,
+    records: Sequence[Record],
+    scheduler: Scheduler,
+    controller: Controller,
+    others: Work,
+    now: float,
+    *,
+    is_flexible: bool,
 ) -> Pressure:
     loads = {each: _measure_total(each, others.get_sent(each.instance.name), scheduler, now) for each in records}
     queues = [queue for lane, queue in controller.queues.items() if lane.model == model]
@@ -86,12 +107,16 @@ def _measure_pool(
     queued = Load(num_own_queued, sum(queue.prefill_seconds for queue in queues))
     queued.add(others.queued.get(model, Load()))
     limit = controller.limits.backlog_seconds
-    num_prefills = sum(each.instance.role.prefills for each in records)
+    num_prefills = len(_prefer_duty([each for each in records if each.instance.role.prefills], Role.PREFILL))
     capacity = (limit if limit < math.inf else Limits().max_backlog) * max(1, num_prefills)
     prefill = sum(each.prefill_seconds for each in loads.values()) / capacity
-    pool = [each for each in records if each.instance.role.decodes]
+    pool = _prefer_duty([each for each in records if each.instance.role.decodes], Role.DECODE)
     decodes = [_measure_decode(each, loads[each], len(pool), scheduler, controller) for each in pool]
     decode = sum(decodes) / max(1, len(decodes))
+    both = None
+    if is_flexible:
+        num_running = sum(each.num_decodes for each in loads.values())
+        both = _measure_whole(records, scheduler, decode, queued.num_requests / max(1, len(records), num_running))
     # Waiting requests count against the pool that holds them up, so that the other one is not scaled with it.
     if prefill >= min(decode, 1.0):
         prefill += queued.prefill_seconds / capacity
@@ -100,7 +125,31 @@ def _measure_pool(
     # A pool without ready instances must not look idle, or an autoscaler would shrink it during an outage.
     if not num_prefills:
         prefill = max(prefill, 1.0)
-    return Pressure(prefill, decode if decodes else 1.0, num_own_queued, sum(queue.num_tokens for queue in queues))
+    return Pressure(prefill, decode if decodes else 1.0, num_own_queued, sum(queue.num_tokens for queue in queues), both)
+
+
+def _prefer_duty(records: list[Record], duty: Role) -> list[Record]:
+    """Leave out the instances that have the other duty, unless all have it. Those then do both kinds of work."""
+    return [each for each in records if each.duty in (None, duty)] or records
+
+
+def _measure_whole(records: Sequence[Record], scheduler: Scheduler, decode: float, queue_ratio: float) -> float:
+    """Return the part of the ready instances that the recent load takes, plus the waiting requests per running one."""
+    roles = [each.instance.role for each in records]
+    if Role.BOTH not in roles:
+        return 1.0 + queue_ratio
+    pools = list(dict.fromkeys(filter(None, map(scheduler.pools.find, records))))
+    prefill_need = sum(each.needs.load.prefill for each in pools)
+    decode_need = sum(each.needs.load.decode for each in pools)
+    # Spare instances with a fixed role cannot take the other role's work.
+    utilization = max(
+        (prefill_need + decode_need) / len(roles),
+        prefill_need / sum(role.prefills for role in roles),
+        decode_need / sum(role.decodes for role in roles),
+    )
+    if not any(each.has_duties for each in pools):  # The needs assume that streams are packed, which only duties do.
+        utilization = max(utilization, decode)
+    return round(utilization, _DECIMALS) + queue_ratio
 
 
 def _measure_own(record: Record, now: float) -> Load:

@@ -1,0 +1,104 @@
+"""The pressure on a pool of role ``both``, in the simulator."""
+
+from dataclasses import replace
+from random import Random
+from statistics import fmean
+
+import pytest
+
+from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.pressure import Load, Pressure, Work, measure_pressure
+from kvferry.sim.config import Admission
+from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.results import Objectives
+from kvferry.sim.router import Routing, Simulation
+from kvferry.types import Role
+
+MODEL = "simulated"
+# A large model with a small batch, so that few requests saturate it.
+ENGINE = EngineSpec(
+    step_seconds=0.015,
+    token_seconds=7e-5,
+    attention_seconds=1.3e-9,
+    context_seconds=3e-8,
+    request_seconds=0.003,
+    kv_bytes_per_token=327_680,
+    kv_tokens=400_000,
+    block_tokens=512,
+    max_batched_tokens=8192,
+    max_sequences=16,
+    host_bandwidth=5e10,
+)
+SPEC = ClusterSpec(engine=ENGINE, num_prefills=0, num_decodes=0, num_pooled=4, nic_bandwidth=5e10)
+SECONDS = 60
+
+
+def create_simulation(spec=SPEC):
+    return Simulation(spec, Routing("auto", Objectives(2, 4096, 0.05), admission=Admission.QUEUE))
+
+
+def measure(scheduler, now, others=None):
+    scheduler.pools.update(now)
+    return measure_pressure(scheduler, Controller(scheduler, Limits()), now, others)[MODEL]
+
+
+def simulate(num_prompt_tokens, num_output_tokens, rate):
+    """Return the mean pressure without the queue, the mean TTFT, and the pressure a minute after the last response."""
+    rng = Random(0)
+    requests = [
+        Request(number, (number + rng.random()) / rate, num_prompt_tokens, round(num_output_tokens * rng.uniform(0.5, 1.5)))
+        for number in range(int(SECONDS * rate))
+    ]
+    simulation = create_simulation()
+    env = simulation.cluster.env
+    samples = []
+    for seconds in range(2 * SECONDS // 3, SECONDS):
+        env.timeout(seconds).callbacks.append(lambda _: samples.append(measure(simulation.scheduler, env.now).both))
+    outcomes = simulation.run(requests)
+    ttft = fmean(each.ttft for each in outcomes[len(outcomes) // 2 :])
+    idle = [measure(simulation.scheduler, env.now + seconds) for seconds in range(60)]
+    return fmean(samples), ttft, idle[-1]
+
+
+# Decode's need leaves a reserve in each batch, so it takes more to make its requests wait.
+@pytest.mark.parametrize(
+    ("mix", "full_rate", "overload"), [((8000, 20), 5.8, 1.05), ((1000, 600), 4.9, 1.25)], ids=["long prompts", "long outputs"]
+)
+def test_pressure_is_proportional_to_the_load_and_about_one_where_requests_wait(mix, full_rate, overload):
+    low, low_ttft, idle = simulate(*mix, 0.35 * full_rate)
+    target, target_ttft, _ = simulate(*mix, 0.7 * full_rate)
+    high, high_ttft, _ = simulate(*mix, overload * full_rate)
+    assert (low, target) == pytest.approx((0.35, 0.7), rel=0.15)
+    assert target_ttft < 1.5 * low_ttft
+    assert 0.9 < high < 1.5
+    assert high_ttft > 3 * low_ttft
+    assert idle == Pressure(0, 0, 0, 0, both=0)
+
+
+def test_phases_count_the_instances_with_their_duty():
+    scheduler = create_simulation().scheduler
+    scheduler.pools.update(0)
+    for record in scheduler.registry.records.values():
+        if record.duty is Role.PREFILL:
+            record.backlog.busy_until = Limits().max_backlog
+        else:
+            record.backlog.num_decodes = 4
+            record.batch.num_slots = 16
+    assert measure(scheduler, 0)[:2] == (1, 0.25)
+
+
+def test_waiting_requests_add_to_the_pressure_and_an_outage_does_not_look_idle():
+    scheduler = create_simulation().scheduler
+    others = Work({"both-0": Load(10, 0, 10)}, {MODEL: Load(5, 1)})
+    assert measure(scheduler, 0, others).both == 0.5
+    for record in scheduler.registry.records.values():
+        record.is_ready = False
+    assert measure(scheduler, 1).both == 1
+
+
+@pytest.mark.parametrize(("num_pooled", "expected"), [(0, None), (2, 0.75)])
+def test_spare_prefill_instances_do_not_hide_a_lack_of_decode_capacity(num_pooled, expected):
+    scheduler = create_simulation(replace(SPEC, num_prefills=8, num_decodes=2, num_pooled=num_pooled)).scheduler
+    scheduler.pools.update(0)
+    scheduler.pools.pools[0].needs.load.streams = 3
+    assert measure(scheduler, 0).both == expected
