@@ -975,6 +975,7 @@ class Instance(_message.Message):
     TIERS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     FEATURES_OFF_FIELD_NUMBER: _builtins.int
+    DUTY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The sidecar's node name, or the engine's URL if no sidecar announces it."""
     role: _builtins.str
@@ -992,6 +993,8 @@ class Instance(_message.Message):
     block_tokens: _builtins.int
     block_bytes: _builtins.int
     """Summed over the ranks."""
+    duty: _builtins.str
+    """"prefill" or "decode" if its role is "both" and the router has given it a duty, otherwise empty."""
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierUsage]:
         """Of the first rank."""
@@ -1019,10 +1022,11 @@ class Instance(_message.Message):
         tiers: _abc.Iterable[Global___TierUsage] | None = ...,
         pools: _abc.Iterable[Global___PoolUsage] | None = ...,
         features_off: _abc.Iterable[Global___FeatureOff] | None = ...,
+        duty: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "engine", b"engine", "features_off", b"features_off", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "duty", b"duty", "engine", b"engine", "features_off", b"features_off", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1333,6 +1337,7 @@ class ModelTraffic(_message.Message):
     DECODE_PRESSURE_FIELD_NUMBER: _builtins.int
     NUM_PREFILL_INSTANCES_FIELD_NUMBER: _builtins.int
     NUM_DECODE_INSTANCES_FIELD_NUMBER: _builtins.int
+    BOTH_PRESSURE_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """A base model, or "unknown"."""
     num_requests: _builtins.int
@@ -1348,6 +1353,8 @@ class ModelTraffic(_message.Message):
     num_prefill_instances: _builtins.int
     """Those that are ready."""
     num_decode_instances: _builtins.int
+    both_pressure: _builtins.float
+    """The pressure on the pool as a whole, if the model has instances of role "both"."""
     def __init__(
         self,
         *,
@@ -1360,11 +1367,14 @@ class ModelTraffic(_message.Message):
         decode_pressure: _builtins.float | None = ...,
         num_prefill_instances: _builtins.int | None = ...,
         num_decode_instances: _builtins.int | None = ...,
+        both_pressure: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "decode_pressure", b"decode_pressure", "num_decode_instances", b"num_decode_instances", "num_prefill_instances", b"num_prefill_instances", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_both_pressure", b"_both_pressure", "_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "both_pressure", b"both_pressure", "decode_pressure", b"decode_pressure", "num_decode_instances", b"num_decode_instances", "num_prefill_instances", b"num_prefill_instances", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "decode_pressure", b"decode_pressure", "longest_wait_seconds", b"longest_wait_seconds", "model", b"model", "num_decode_instances", b"num_decode_instances", "num_failed", b"num_failed", "num_prefill_instances", b"num_prefill_instances", "num_queued", b"num_queued", "num_requests", b"num_requests", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_both_pressure", b"_both_pressure", "_decode_pressure", b"_decode_pressure", "_num_decode_instances", b"_num_decode_instances", "_num_prefill_instances", b"_num_prefill_instances", "_prefill_pressure", b"_prefill_pressure", "both_pressure", b"both_pressure", "decode_pressure", b"decode_pressure", "longest_wait_seconds", b"longest_wait_seconds", "model", b"model", "num_decode_instances", b"num_decode_instances", "num_failed", b"num_failed", "num_prefill_instances", b"num_prefill_instances", "num_queued", b"num_queued", "num_requests", b"num_requests", "prefill_pressure", b"prefill_pressure"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__both_pressure: _TypeAlias = _typing.Literal["both_pressure"]  # noqa: Y015
+    _WhichOneofArgType__both_pressure: _TypeAlias = _typing.Literal["_both_pressure", b"_both_pressure"]  # noqa: Y015
     _WhichOneofReturnType__decode_pressure: _TypeAlias = _typing.Literal["decode_pressure"]  # noqa: Y015
     _WhichOneofArgType__decode_pressure: _TypeAlias = _typing.Literal["_decode_pressure", b"_decode_pressure"]  # noqa: Y015
     _WhichOneofReturnType__num_decode_instances: _TypeAlias = _typing.Literal["num_decode_instances"]  # noqa: Y015
@@ -1373,6 +1383,8 @@ class ModelTraffic(_message.Message):
     _WhichOneofArgType__num_prefill_instances: _TypeAlias = _typing.Literal["_num_prefill_instances", b"_num_prefill_instances"]  # noqa: Y015
     _WhichOneofReturnType__prefill_pressure: _TypeAlias = _typing.Literal["prefill_pressure"]  # noqa: Y015
     _WhichOneofArgType__prefill_pressure: _TypeAlias = _typing.Literal["_prefill_pressure", b"_prefill_pressure"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__both_pressure) -> _WhichOneofReturnType__both_pressure | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__decode_pressure) -> _WhichOneofReturnType__decode_pressure | None: ...
     @_typing.overload
@@ -1629,6 +1641,191 @@ class TimeSample(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttft_p99_seconds) -> _WhichOneofReturnType__ttft_p99_seconds | None: ...
 
 Global___TimeSample: _TypeAlias = TimeSample  # noqa: Y015
+
+@_typing.final
+class GetSplitsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WINDOW_SECONDS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    window_seconds: _builtins.int
+    """Of the changes. 0 selects 300, and the maximum is 86,400."""
+    model: _builtins.str
+    """Only this base model."""
+    def __init__(
+        self,
+        *,
+        window_seconds: _builtins.int = ...,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "window_seconds", b"window_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSplitsRequest: _TypeAlias = GetSplitsRequest  # noqa: Y015
+
+@_typing.final
+class GetSplitsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPLITS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    start_time: _builtins.float
+    end_time: _builtins.float
+    @_builtins.property
+    def splits(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolSplit]:
+        """By model."""
+
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DutyChange]:
+        """Oldest first. Those before `start_time` tell the duties at that time. The routers keep 4,096 changes of single instances."""
+
+    def __init__(
+        self,
+        *,
+        splits: _abc.Iterable[Global___PoolSplit] | None = ...,
+        changes: _abc.Iterable[Global___DutyChange] | None = ...,
+        start_time: _builtins.float = ...,
+        end_time: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "end_time", b"end_time", "splits", b"splits", "start_time", b"start_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSplitsResponse: _TypeAlias = GetSplitsResponse  # noqa: Y015
+
+@_typing.final
+class PoolSplit(_message.Message):
+    """The ready instances of one model that can hand off to each other."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    ENGINE_FIELD_NUMBER: _builtins.int
+    NUM_PREFILL_FIELD_NUMBER: _builtins.int
+    NUM_DECODE_FIELD_NUMBER: _builtins.int
+    NUM_BOTH_FIELD_NUMBER: _builtins.int
+    HAS_DUTIES_FIELD_NUMBER: _builtins.int
+    NUM_PREFILL_DUTY_FIELD_NUMBER: _builtins.int
+    NUM_DECODE_DUTY_FIELD_NUMBER: _builtins.int
+    TPOT_OBJECTIVE_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_OBJECTIVE_GIVEN_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    engine: _builtins.str
+    num_prefill: _builtins.int
+    """By role."""
+    num_decode: _builtins.int
+    num_both: _builtins.int
+    has_duties: _builtins.bool
+    """Whether the instances of role "both" have duties. The next two fields then add up to `num_both`."""
+    num_prefill_duty: _builtins.int
+    num_decode_duty: _builtins.int
+    tpot_objective_seconds: _builtins.float
+    is_objective_given: _builtins.bool
+    """Whether that is --tpot-objective. Otherwise it is derived from the model's step time."""
+    @_builtins.property
+    def advice(self) -> Global___SplitAdvice:
+        """Absent unless all roles are fixed and the pool has had enough traffic."""
+
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        engine: _builtins.str = ...,
+        num_prefill: _builtins.int = ...,
+        num_decode: _builtins.int = ...,
+        num_both: _builtins.int = ...,
+        has_duties: _builtins.bool = ...,
+        num_prefill_duty: _builtins.int = ...,
+        num_decode_duty: _builtins.int = ...,
+        tpot_objective_seconds: _builtins.float = ...,
+        is_objective_given: _builtins.bool = ...,
+        advice: Global___SplitAdvice | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "engine", b"engine", "has_duties", b"has_duties", "is_objective_given", b"is_objective_given", "model", b"model", "num_both", b"num_both", "num_decode", b"num_decode", "num_decode_duty", b"num_decode_duty", "num_prefill", b"num_prefill", "num_prefill_duty", b"num_prefill_duty", "tpot_objective_seconds", b"tpot_objective_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PoolSplit: _TypeAlias = PoolSplit  # noqa: Y015
+
+@_typing.final
+class SplitAdvice(_message.Message):
+    """The split of the same GPUs that would sustain the highest rate of the recent traffic."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_PREFILL_FIELD_NUMBER: _builtins.int
+    NUM_DECODE_FIELD_NUMBER: _builtins.int
+    GAIN_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    NEEDS_ATTENTION_FIELD_NUMBER: _builtins.int
+    num_prefill: _builtins.int
+    num_decode: _builtins.int
+    gain: _builtins.float
+    """That rate, as a multiple of the present split's."""
+    summary: _builtins.str
+    needs_attention: _builtins.bool
+    """Whether the gain is large and the pool is under pressure."""
+    def __init__(
+        self,
+        *,
+        num_prefill: _builtins.int = ...,
+        num_decode: _builtins.int = ...,
+        gain: _builtins.float = ...,
+        summary: _builtins.str = ...,
+        needs_attention: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gain", b"gain", "needs_attention", b"needs_attention", "num_decode", b"num_decode", "num_prefill", b"num_prefill", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SplitAdvice: _TypeAlias = SplitAdvice  # noqa: Y015
+
+@_typing.final
+class DutyChange(_message.Message):
+    """Instances that got the same duty at the same time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIME_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    DUTY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    time: _builtins.float
+    model: _builtins.str
+    duty: _builtins.str
+    """"prefill", "decode", or empty if they lost their duty."""
+    reason: _builtins.str
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        time: _builtins.float = ...,
+        model: _builtins.str = ...,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        duty: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duty", b"duty", "instances", b"instances", "model", b"model", "reason", b"reason", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DutyChange: _TypeAlias = DutyChange  # noqa: Y015
 
 @_typing.final
 class GetSavingsRequest(_message.Message):

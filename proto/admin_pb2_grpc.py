@@ -79,6 +79,11 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.FromString,
                 _registered_method=True)
+        self.GetSplits = channel.unary_unary(
+                '/kvferry.v1.AdminService/GetSplits',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.GetSplitsRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSplitsResponse.FromString,
+                _registered_method=True)
         self.GetBlockMap = channel.unary_unary(
                 '/kvferry.v1.AdminService/GetBlockMap',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetBlockMapRequest.SerializeToString,
@@ -230,6 +235,13 @@ class AdminServiceServicer(object):
 
     def GetSavings(self, request, context):
         """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSplits(self, request, context):
+        """Return how each pool is split between prefill and decode, the advised splits, and the recent changes of duty.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -403,6 +415,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetSavings,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.SerializeToString,
+            ),
+            'GetSplits': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSplits,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSplitsRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.GetSplitsResponse.SerializeToString,
             ),
             'GetBlockMap': grpc.unary_unary_rpc_method_handler(
                     servicer.GetBlockMap,
@@ -716,6 +733,33 @@ class AdminService(object):
             '/kvferry.v1.AdminService/GetSavings',
             kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSplits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/GetSplits',
+            kvferry_dot_proto_dot_admin__pb2.GetSplitsRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.GetSplitsResponse.FromString,
             options,
             channel_credentials,
             insecure,

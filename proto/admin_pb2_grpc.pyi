@@ -54,6 +54,8 @@ class AdminServiceStub:
     """Return the recent throughput, latency and hit ratio."""
     GetSavings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]
     """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
+    GetSplits: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSplitsRequest, _admin_pb2.GetSplitsResponse]
+    """Return how each pool is split between prefill and decode, the advised splits, and the recent changes of duty."""
     GetBlockMap: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]
     """Return a map of the blocks in each instance and tier."""
     ListPrefixes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPrefixesRequest, _admin_pb2.ListPrefixesResponse]
@@ -117,6 +119,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Return the recent throughput, latency and hit ratio."""
     GetSavings: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]  # type: ignore[assignment]
     """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
+    GetSplits: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSplitsRequest, _admin_pb2.GetSplitsResponse]  # type: ignore[assignment]
+    """Return how each pool is split between prefill and decode, the advised splits, and the recent changes of duty."""
     GetBlockMap: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]  # type: ignore[assignment]
     """Return a map of the blocks in each instance and tier."""
     ListPrefixes: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPrefixesRequest, _admin_pb2.ListPrefixesResponse]  # type: ignore[assignment]
@@ -225,6 +229,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetSavingsResponse, _abc.Awaitable[_admin_pb2.GetSavingsResponse]]:
         """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
+
+    @_abc_1.abstractmethod
+    def GetSplits(
+        self,
+        request: _admin_pb2.GetSplitsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetSplitsResponse, _abc.Awaitable[_admin_pb2.GetSplitsResponse]]:
+        """Return how each pool is split between prefill and decode, the advised splits, and the recent changes of duty."""
 
     @_abc_1.abstractmethod
     def GetBlockMap(

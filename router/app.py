@@ -184,7 +184,7 @@ class Router:
         await self.admin.update_savings_in_slices(await self.admin.fleet.group_in_slices(pools))
         await asyncio.sleep(0)
         self.cluster.gate.update_gauges(self.cluster.peers.sum_work())
-        self.admin.traffic.update_gauges()
+        self.admin.update_gauges()
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
         await asyncio.sleep(0)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)

@@ -65,7 +65,12 @@ TABLE: tuple[Metric, ...] = (
         ("why",),
         "Requests that admission control rejected: full, ttft, tpot, timeout, open_files or bytes.",
     ),
-    Metric("pool_pressure", Kind.GAUGE, ("model", "role"), "Load of a prefill or decode pool. At 1, requests start to wait."),
+    Metric(
+        "pool_pressure",
+        Kind.GAUGE,
+        ("model", "role"),
+        "Load of the instances that prefill or decode, or with role both, of a whole pool. At 1, requests start to wait.",
+    ),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(
@@ -133,6 +138,16 @@ TABLE: tuple[Metric, ...] = (
     Metric("model_tpot_seconds", Kind.HISTOGRAM, ("model", "tenant"), "TPOT by model and tenant.", _TPOT_SECONDS),
     Metric("model_tokens", Kind.COUNTER, ("model", "tenant", "kind"), "Prompt and completion tokens by model and tenant."),
     Metric("model_instances", Kind.GAUGE, ("model", "role"), "Ready instances that can prefill or decode for a model."),
+    Metric("duty_instances", Kind.GAUGE, ("model", "duty"), "Instances of role both whose duty is prefill or decode."),
+    Metric("duty_changes", Kind.COUNTER, ("model", "duty"), "Times that an instance of role both got a duty."),
+    Metric(
+        "tpot_objective_seconds",
+        Kind.GAUGE,
+        ("model", "source"),
+        "The TPOT objective behind duties and advice, by source: given (--tpot-objective) or derived (from the step time).",
+    ),
+    Metric("advised_instances", Kind.GAUGE, ("model", "role"), "The split of fixed roles that would suit the traffic best."),
+    Metric("advised_gain", Kind.GAUGE, ("model",), "The rate that this split would sustain, relative to the present one."),
     Metric("queue_wait_seconds", Kind.GAUGE, ("model",), "How long the oldest request in the router's queue has waited."),
     Metric("missed_tokens", Kind.COUNTER, ("model", "cause"), "Prompt tokens that no cache had, by the cause of the miss."),
     Metric(

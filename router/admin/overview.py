@@ -57,6 +57,7 @@ def describe_instances(
             continue
         known = observed.record.instance
         instance.role = known.role.value
+        instance.duty = duty.value if (duty := observed.record.duty) and observed.state == "ready" else ""
         instance.engine = known.kv_format.engine
         num_reported = others.get_sent(known.name).num_requests if others else 0
         num_unmirrored = num_reported - observed.record.num_mirrored

@@ -29,6 +29,7 @@ from kvferry.router.admin.control.links import get_links, probe_links
 from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
+from kvferry.router.admin.duty_log import DutyLog
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
 from kvferry.router.admin.findings import Findings
@@ -40,6 +41,7 @@ from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
 from kvferry.router.admin.slow_paths import SlowPathReader
+from kvferry.router.admin.splits import describe_splits, export_split_metrics, list_split_warnings
 from kvferry.router.admin.traffic import Traffic
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
@@ -47,6 +49,7 @@ from kvferry.router.audit.auditor import Auditor
 from kvferry.router.audit.sampling import ContinuousAudit, choose_rate
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.misses.causes import Cause
+from kvferry.router.shared.state import DAY
 from kvferry.security import get_credentials, list_warnings
 
 __all__ = ["AdminService", "Reply"]
@@ -64,6 +67,7 @@ _POLLED_METHODS = (
     "ListPrefixes",
     "ListTenants",
 )
+_DEFAULT_WINDOW_SECONDS = 300
 _MAX_CACHED_REPLIES = 64
 _MAX_INLINE_BYTES = 32 << 10
 _MEMBERS_PER_SLICE = 32
@@ -129,6 +133,7 @@ class AdminService:
         self._operations = OperationLog(cluster, self._apply_operation)
         self._series = TimeSeries(time.time(), cluster.shared)
         self.traffic = Traffic(cluster, admission.accounting, self._series)
+        self._duties = DutyLog(cluster)
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics, cluster.shared)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
@@ -138,11 +143,12 @@ class AdminService:
         cluster.shared.publishers += (self._collect_misses, self._requests.share)
 
     async def run(self) -> None:
-        """Track the instances' health, the queues and the slow paths until cancelled. This calls no sidecar."""
+        """Track the instances' health and duties, the queues and the slow paths until cancelled. This calls no sidecar."""
         while True:
             self._track_health()
             self._track_slow_paths()
             self.traffic.track()
+            self._duties.track()
             await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
 
     async def close(self) -> None:
@@ -163,6 +169,10 @@ class AdminService:
             return await respond()
         max_age = self.fleet.get_refresh_seconds(getattr(request, "instance", ""))
         return await self._replies.get((method, request.SerializeToString(), is_admin), max_age, respond)
+
+    def update_gauges(self) -> None:
+        self.traffic.update_gauges()
+        export_split_metrics(self._list_splits(), self._cluster.metrics)
 
     def update_savings(self, members: list[Member]) -> None:
         """Add up what all instances have reported, and have their engines' counters read again for the next call."""
@@ -199,6 +209,8 @@ class AdminService:
                 response = await audit_prompt(self._auditor, request)
             case "GetTimeSeries":
                 response = self._sample_series(request)
+            case "GetSplits":
+                response = self._describe_splits(request)
             case "GetSavings":
                 members = await self.fleet.select()
                 await self.update_savings_in_slices(members)
@@ -283,6 +295,7 @@ class AdminService:
         described = await overview.describe_members(members)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices, described)
         response.warnings.extend(self.traffic.list_warnings())
+        response.warnings.extend(list_split_warnings(self._list_splits()))
         for keeper in self._adapter_keepers:
             response.warnings.extend(list_adapter_warnings(keeper.list_failures()))
         response.warnings.sort(key=lambda each: (each.severity != "error", not each.affects_clients))
@@ -307,6 +320,17 @@ class AdminService:
     def _sample_series(self, request: pb.GetTimeSeriesRequest) -> pb.GetTimeSeriesResponse:
         self._track_slow_paths()
         return self.traffic.describe(request)
+
+    def _describe_splits(self, request: pb.GetSplitsRequest) -> pb.GetSplitsResponse:
+        splits = [each for each in self._list_splits() if request.model in ("", each.model)]
+        end = time.time()
+        start = end - min(request.window_seconds or _DEFAULT_WINDOW_SECONDS, DAY)
+        changes = self._duties.list_changes(start, request.model)
+        return pb.GetSplitsResponse(splits=splits, changes=changes, start_time=start, end_time=end)
+
+    def _list_splits(self) -> list[pb.PoolSplit]:
+        self._duties.track()
+        return describe_splits(self._cluster.scheduler.pools.pools, self._config.tpot_objective)
 
     def _track_slow_paths(self) -> None:
         self._series.add_slow_paths(self._slow_paths.take_new(with_instances=self._cluster.peers.is_oldest), time.time())

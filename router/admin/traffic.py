@@ -90,7 +90,8 @@ class Traffic:
         self.track()
         queues = self._sum_queues("")
         pressures = self._measure_pressure() if queues else {}
-        roles = {model: "prefill" if each.prefill > each.decode else "decode" for model, each in pressures.items()}
+        fixed = {model: each for model, each in pressures.items() if each.both is None}
+        roles = {model: "prefill" if each.prefill > each.decode else "decode" for model, each in fixed.items()}
         models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
         absences = map(describe_absence, self._list_absent())
         return [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
@@ -124,6 +125,8 @@ class Traffic:
             if pressure := pressures.get(row.model):
                 row.prefill_pressure = pressure.prefill
                 row.decode_pressure = pressure.decode
+                if pressure.both is not None:
+                    row.both_pressure = pressure.both
 
     def _list_arrivals(self) -> dict[Account, list[float]]:
         """Return when each of this router's waiting requests arrived."""

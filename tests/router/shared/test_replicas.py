@@ -206,6 +206,15 @@ async def test_admin_operations_events_and_departed_instances_stay_listed_after_
     await replicas.agree(read, expected)
 
 
+async def test_all_routers_show_the_history_of_duties_that_the_oldest_records(replicas):
+    async def read(router):
+        changes = (await call(router, "GetSplits"))["changes"]
+        return sorted({name for each in changes for name in each["instances"]})
+
+    await replicas.fleet.add("b1", "b2")
+    await replicas.agree(read, ["b1", "b2"])  # The router with the placement "load" assigns no duties itself.
+
+
 async def test_requests_on_one_router_raise_the_pool_pressure_metric_on_all_routers(replicas):
     async def read(router):
         pressure = re.search(r'pool_pressure{model="m",role="prefill"} (\S+)', await router.metrics())

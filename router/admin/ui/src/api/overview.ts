@@ -24,6 +24,8 @@ export const Overview = createContext({
 });
 export const useOverview = () => useContext(Overview);
 
+export const formatRole = ({ role, duty }: Instance): string => (duty ? `${role} (${duty})` : role);
+
 export const TIERS: Record<string, string> = {
   engine: "Engine cache",
   host: "Host memory",

@@ -13,6 +13,8 @@ interface Props {
   children: (series: GetTimeSeriesResponse, windowLabel: string) => ComponentChildren;
 }
 
+export const useWindow = () => parseOption(useParams().window, WINDOWS, "300");
+
 function describeTenant({ label, tenant }: TenantChoice): [string, string] {
   if (!tenant) return [label, label === "none" ? "(default)" : "(others)"];
   return [label, tenant === label ? label : `${tenant} (${label})`];
@@ -20,7 +22,7 @@ function describeTenant({ label, tenant }: TenantChoice): [string, string] {
 
 /** Loads the time series for the window, model and tenant that the user selects. */
 export function TimeWindow({ title, children }: Props) {
-  const seconds = parseOption(useParams().window, WINDOWS, "300");
+  const seconds = useWindow();
   const { model, tenant } = useParams();
   const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds), model, tenantLabel: tenant }, { keepPrevious: true });
   const models = query.data?.models?.map((each): [string, string] => [each.model, each.model]) ?? [];

@@ -1,5 +1,6 @@
 import { ActionButton } from "../../actions/ActionButton";
-import { countUsed, formatTier, getCounts, listTiers, useOverview } from "../../api/overview";
+import { countUsed, formatRole, formatTier, getCounts, listTiers, useOverview } from "../../api/overview";
+import { useQuery } from "../../api/queries";
 import type { Instance, Link } from "../../api/schema";
 import { Badge, Empty, Meter, Name, Panel } from "../../components/basics";
 import { Filter } from "../../components/controls";
@@ -11,8 +12,11 @@ import { formatCount, formatPercent, formatRate, MISSING } from "../../lib/forma
 import { useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
 import { PoolTable } from "../PoolTable";
+import { useWindow } from "../TimeWindow";
 import { Charts } from "./Charts";
+import { Duties } from "./Duties";
 import { FeaturesOff } from "./FeaturesOff";
+import { Splits } from "./Splits";
 
 const HEALTH: Column<Instance | Link> = {
   title: "Health",
@@ -54,7 +58,7 @@ function createInstanceColumns(instances: Instance[]): Column<Instance>[] {
   return [
     { title: "Instance", sortBy: ({ name }) => name, render: ({ name }) => <InstanceLink name={name} /> },
     HEALTH,
-    { title: "Role", sortBy: ({ role }) => role, render: ({ role }) => role || MISSING },
+    { title: "Role", sortBy: formatRole, render: (each) => formatRole(each) || MISSING },
     {
       title: "Engine",
       isSecondary: true,
@@ -131,8 +135,10 @@ function summarizeRoles(instances: Instance[]): string {
 
 export function ClusterView() {
   const { instances, links } = useOverview();
-  const { filter } = useParams();
-  const shown = instances.filter(({ name, role, model }) => matchesFilter(filter, name, role, model)).sort(compareHealth);
+  const { filter, model } = useParams();
+  // During a rollout, a router of an earlier release lacks this method, so an error only hides the panels.
+  const { data: history } = useQuery("GetSplits", { windowSeconds: Number(useWindow()), model }, { keepPrevious: true });
+  const shown = instances.filter((each) => matchesFilter(filter, each.name, formatRole(each), each.model)).sort(compareHealth);
   const names = new Set(shown.map(({ name }) => name));
   const shownLinks = links
     .filter(({ prefill, decode }) => !filter || names.has(prefill) || names.has(decode))
@@ -141,6 +147,7 @@ export function ClusterView() {
   return (
     <>
       <Charts />
+      {history && <Splits splits={history.splits} />}
       <Panel title="Instances" note={summarizeRoles(instances)} tools={<Filter label="Filter instances" />}>
         <Table
           columns={createInstanceColumns(instances)}
@@ -150,6 +157,7 @@ export function ClusterView() {
           empty={filter ? <Empty title="No instance matches the filter" /> : <NoInstances />}
         />
       </Panel>
+      {history && <Duties history={history} />}
       <FeaturesOff instances={shown} />
       <Panel title="Links">
         <Table

@@ -1,10 +1,8 @@
 import type { FeatureOff, Instance } from "../../api/schema";
 import { Badge, Panel } from "../../components/basics";
-import { InstanceLink } from "../../components/links";
+import { InstanceLinks } from "../../components/links";
 import { type Column, Table } from "../../components/Table";
 import { compareNames } from "../../lib/collections";
-
-const MAX_NAMES = 3;
 
 /** A feature that is off for the same reason on each of `names`. */
 interface Row extends FeatureOff {
@@ -13,28 +11,13 @@ interface Row extends FeatureOff {
 
 const getKey = ({ feature, reason, expected }: FeatureOff): string => JSON.stringify([feature, reason, expected]);
 
-function Names({ names }: Row) {
-  const links = names.map((name) => (
-    <div key={name}>
-      <InstanceLink name={name} />
-    </div>
-  ));
-  if (links.length <= MAX_NAMES) return <>{links}</>;
-  return (
-    <details>
-      <summary>{links.length} instances</summary>
-      {links}
-    </details>
-  );
-}
-
 const COLUMNS: Column<Row>[] = [
   { title: "Feature", sortBy: ({ feature }) => feature, render: ({ feature }) => feature },
   {
     title: "Status",
     render: ({ expected }) => (expected ? <Badge tone="neutral">expected</Badge> : <Badge tone="warn">unexpected</Badge>),
   },
-  { title: "Off on", render: (row) => <Names {...row} /> },
+  { title: "Off on", render: ({ names }) => <InstanceLinks names={names} /> },
   { title: "Because", kind: "text", render: ({ reason }) => reason },
 ];
 

@@ -1,3 +1,4 @@
+import { useOverview } from "../../api/overview";
 import type { ErrorCount, GetTimeSeriesResponse, ModelTraffic, TimeSample } from "../../api/schema";
 import { Badge, Meter, Name, Panel, Stat } from "../../components/basics";
 import { Chart, type ChartSpec } from "../../components/Chart";
@@ -35,6 +36,20 @@ function Pool({ numReady, pressure }: { numReady?: number; pressure?: number }) 
   );
 }
 
+/** Shows the pressure on one phase. Instances with the other duty count only if no others can do the work. */
+function Phase({ row, duty }: { row: ModelTraffic; duty: "prefill" | "decode" }) {
+  const others = useOverview().instances.filter((each) => each.model === row.model && each.duty && each.duty !== duty);
+  const numAble = duty === "prefill" ? row.numPrefillInstances : row.numDecodeInstances;
+  const numReady = numAble && numAble > others.length ? numAble - others.length : numAble;
+  return <Pool numReady={numReady} pressure={duty === "prefill" ? row.prefillPressure : row.decodePressure} />;
+}
+
+const WHOLE_POOL: Column<ModelTraffic> = {
+  title: "Whole pool",
+  kind: "number",
+  render: ({ bothPressure }) => bothPressure?.toFixed(2) ?? MISSING,
+};
+
 const MODEL_COLUMNS: Column<ModelTraffic>[] = [
   {
     title: "Model",
@@ -53,8 +68,8 @@ const MODEL_COLUMNS: Column<ModelTraffic>[] = [
     isSecondary: true,
     render: (each) => (each.numQueued ? formatAge(each.longestWaitSeconds) : MISSING),
   },
-  { title: "Prefill pressure", render: (each) => <Pool numReady={each.numPrefillInstances} pressure={each.prefillPressure} /> },
-  { title: "Decode pressure", render: (each) => <Pool numReady={each.numDecodeInstances} pressure={each.decodePressure} /> },
+  { title: "Prefill pressure", render: (each) => <Phase row={each} duty="prefill" /> },
+  { title: "Decode pressure", render: (each) => <Phase row={each} duty="decode" /> },
 ];
 
 const ERROR_COLUMNS: Column<ErrorCount>[] = [
@@ -92,8 +107,14 @@ export function TrafficStats({ series }: { series: GetTimeSeriesResponse }) {
   const numFailed = sum(models, (each) => each.numFailed);
   const numQueued = sum(models, (each) => each.numQueued);
   const findMax = (read: (each: ModelTraffic) => number | undefined) => Math.max(0, ...models.map((each) => read(each) ?? 0));
-  const prefill = findMax((each) => each.prefillPressure);
-  const decode = findMax((each) => each.decodePressure);
+  // Duties shift between the phases, so only the pressure on their whole pool tells whether it is too small.
+  const pressures = {
+    decode: findMax((each) => (each.bothPressure === undefined ? each.decodePressure : 0)),
+    prefill: findMax((each) => (each.bothPressure === undefined ? each.prefillPressure : 0)),
+    "whole pool": findMax((each) => each.bothPressure),
+  };
+  const highest = Math.max(...Object.values(pressures));
+  const busiest = Object.entries(pressures).find(([, pressure]) => pressure === highest)?.[0];
   return (
     <>
       <Stat label="Request rate" detail={`${formatCompact(numRequests)} in all`}>
@@ -105,8 +126,8 @@ export function TrafficStats({ series }: { series: GetTimeSeriesResponse }) {
       <Stat label="Queued now" detail={numQueued > 0 && `for up to ${formatAge(findMax((each) => each.longestWaitSeconds))}`}>
         {formatCount(numQueued)}
       </Stat>
-      <Stat label="Highest pressure" detail={prefill + decode > 0 && (prefill > decode ? "prefill" : "decode")}>
-        {Math.max(prefill, decode).toFixed(2)}
+      <Stat label="Highest pressure" detail={highest > 0 && busiest}>
+        {highest.toFixed(2)}
       </Stat>
     </>
   );
@@ -114,6 +135,7 @@ export function TrafficStats({ series }: { series: GetTimeSeriesResponse }) {
 
 export function Traffic({ series, windowLabel }: { series: GetTimeSeriesResponse; windowLabel: string }) {
   const models = useModels(series);
+  const columns = models.some((each) => each.bothPressure !== undefined) ? [...MODEL_COLUMNS, WHOLE_POOL] : MODEL_COLUMNS;
   return (
     <>
       {series.samples.some((each) => each.requestsPerSecond || each.numQueued) && (
@@ -134,7 +156,7 @@ export function Traffic({ series, windowLabel }: { series: GetTimeSeriesResponse
       )}
       {models.length > 0 && (
         <Panel title="Models" note="Requests start to wait at a pressure of 1">
-          <Table columns={MODEL_COLUMNS} rows={models} getKey={({ model }) => model} pageSize={10} />
+          <Table columns={columns} rows={models} getKey={({ model }) => model} pageSize={10} />
         </Panel>
       )}
     </>

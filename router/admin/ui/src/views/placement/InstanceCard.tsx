@@ -1,4 +1,4 @@
-import { countUsed, formatTier } from "../../api/overview";
+import { countUsed, formatRole, formatTier } from "../../api/overview";
 import type { BlockMap, Instance, TierUsage } from "../../api/schema";
 import { Name } from "../../components/basics";
 import { getTone, State } from "../../components/status";
@@ -42,7 +42,7 @@ function Tier({ instance, usage, maps, isCompact, ...appearance }: Props & { usa
 }
 
 export function InstanceCard(props: Props) {
-  const { name, role, state, cause, model, tiers } = props.instance;
+  const { name, state, cause, model, tiers } = props.instance;
   return (
     <article class="card" data-tone={getTone(state)} aria-label={name}>
       <header>
@@ -53,7 +53,7 @@ export function InstanceCard(props: Props) {
         </h3>
         {!props.isCompact && (
           <span class="muted">
-            <Name text={[role, model].filter(Boolean).join(" · ")} />
+            <Name text={[formatRole(props.instance), model].filter(Boolean).join(" · ")} />
           </span>
         )}
         {(state !== "ready" || !props.isCompact) && <State state={state} />}

@@ -1,5 +1,5 @@
 import { ActionButton } from "../../actions/ActionButton";
-import { formatTier } from "../../api/overview";
+import { formatRole, formatTier } from "../../api/overview";
 import type { BlockMap, Instance } from "../../api/schema";
 import { Empty, Notice } from "../../components/basics";
 import { IconButton } from "../../components/controls";
@@ -68,7 +68,7 @@ export function InstanceMap({
   const map = maps.find((each) => each.instance === name && each.tier === tier && each.end > each.start);
   const { note, isUnknown } = instance.tiers.find((each) => each.tier === tier) ?? {};
   const facts = [
-    instance.role,
+    formatRole(instance),
     instance.model,
     blockTokens && `${blockTokens} tokens per block`,
     Number(blockBytes) && `${formatBytes(Number(blockBytes))} each`,

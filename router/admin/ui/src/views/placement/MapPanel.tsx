@@ -1,6 +1,6 @@
 import type { ComponentChildren } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { useOverview } from "../../api/overview";
+import { formatRole, useOverview } from "../../api/overview";
 import { useQuery } from "../../api/queries";
 import type { BlockMap, Instance, LocatePrefixResponse } from "../../api/schema";
 import { Empty, Legend, Panel } from "../../components/basics";
@@ -68,7 +68,7 @@ function Cards({ instances, ...rest }: Appearance & { instances: Instance[]; map
 export function MapPanel({ located, children }: { located?: LocatePrefixResponse; children: ComponentChildren }) {
   const params = useParams();
   const { instances } = useOverview();
-  const shown = instances.filter(({ name, role, model }) => matchesFilter(params.filter, name, role, model));
+  const shown = instances.filter((each) => matchesFilter(params.filter, each.name, formatRole(each), each.model));
   const isCompact = shown.length > MAX_LARGE_CARDS;
   const focused = instances.find(({ name }) => name === params.instance);
   const zoom = focused && parseZoom(focused, params);
