@@ -185,6 +185,11 @@ class Run(Generic[T]):
         return self._may_bypass and not self._outputs.readable.is_set()
 
     @property
+    def is_flowing(self) -> bool:
+        """Whether the stream has started on its current instance, and its client keeps up with it."""
+        return self._machine.is_mid_stream and not self._outputs.is_producer_blocked
+
+    @property
     def ttft_seconds(self) -> float | None:
         return None if self.first_token_at is None else self.first_token_at - self._arrived
 

@@ -56,6 +56,7 @@ class FakeVllm:
         paused: What /is_paused reports, or None if the development routes are off.
         weights: The header with the weight status, if /health has one.
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
+        keeps_kv: If False, it ignores kv_transfer_params, as it would without a connector.
         loses: Every hand-off to this server fails, and it recomputes the prompt.
         unreachable: Every hand-off from this server fails.
         aborts: Requests are cut short, as each API reports it: when "stopping", canaries too, and when "asked", only the others.
@@ -78,6 +79,7 @@ class FakeVllm:
     adapters: tuple[str, ...] = ()
     api_key: str = ""
     block_size: int = 32
+    keeps_kv: bool = True
     loses: bool = False
     unreachable: bool = False
     aborts: str = ""
@@ -211,7 +213,7 @@ class FakeVllm:
                 await self.turns.acquire()
 
     def _complete(self, body: dict[str, Any]) -> dict[str, Any]:
-        params = body.get("kv_transfer_params") or {}
+        params = (body.get("kv_transfer_params") or {}) if self.keeps_kv else {}
         prompt = body.get("prompt", body.get("messages", body.get("input")))
         earlier = [text for salt, text in self._cache if salt == body.get("cache_salt")]
         common = max((len(commonprefix([text, str(prompt)])) for text in earlier), default=0)  # noqa: RUF071

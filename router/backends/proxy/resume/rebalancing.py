@@ -175,13 +175,13 @@ class Rebalancer:
             return False
         if self._backoffs.is_waiting(attempt, self._cluster.clock.now()):
             return False
-        # The target would have to generate again all that a slow client has yet to read.
-        if attempt.is_stream and not run.may_bypass:
-            return False
         if attempt.must_stay is None:
             attempt.must_stay = has_media_url(attempt.body)
         run.recall()
         trail = attempt.trail
+        # The trail of a slow client is behind, and the target would have to generate the difference again.
+        if attempt.is_stream and not (run.is_flowing and trail.read_last().num_output_tokens):
+            return False
         return not (attempt.must_stay or trail.obstacle or trail.read_last().has_finished or trail.has_stale_kv())
 
     def _is_draining(self) -> bool:
