@@ -235,7 +235,7 @@ _UP_EXAMPLES = """examples:
   kvferry up
   kvferry up --prefill 2 --decode 1 --port 9000
   kvferry up --model ~/models/my-llama --path tcp --pool-bytes 4GiB
-  kvferry up --engine vllm --model ~/models/my-llama"""
+  kvferry up --engine vllm --model ~/models/my-llama --instances 4"""
 _DEMO_EXAMPLES = """examples:
   kvferry demo --path tcp
   kvferry demo --engine vllm"""
@@ -280,7 +280,17 @@ _COMMANDS = {
         "router,worker",
         config=UpCommandConfig,
         examples=_UP_EXAMPLES,
-        main_flags=("--engine", "--model", "--prefill", "--decode", "--port", "--pool-bytes", "--store-bytes", "--vllm-args"),
+        main_flags=(
+            "--engine",
+            "--model",
+            "--instances",
+            "--prefill",
+            "--decode",
+            "--port",
+            "--pool-bytes",
+            "--store-bytes",
+            "--vllm-args",
+        ),
     ),
     "demo": Command(
         "Run two disaggregated requests and verify their tokens.",

@@ -31,6 +31,7 @@ _CPU_STALL_SECONDS = 120
 def run(config: UpCommandConfig) -> int:
     """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
     console = create_console()
+    config.check_pool()
     if config.store_bytes and config.engine is Engine.REFERENCE:
         raise ConfigError(
             "--store-bytes requires --engine vllm or sglang", hint="The reference engine caches prefixes in --pool-bytes."

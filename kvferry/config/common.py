@@ -92,6 +92,10 @@ class _DefaultSize(int):
     pass
 
 
+class DefaultCount(int):
+    """The default of a count that another option replaces."""
+
+
 class DefaultNumber(float):
     """The default of an option whose value is derived if it is left out."""
 
@@ -109,7 +113,7 @@ UNSET_LISTEN = _DefaultText("127.0.0.1:0")
 
 def is_unset(value: str | float) -> bool:
     """Return whether an option with a derived default was left out. A value that equals the default counts as set."""
-    return isinstance(value, _DefaultText | _DefaultSize | DefaultNumber)
+    return isinstance(value, _DefaultText | _DefaultSize | DefaultCount | DefaultNumber)
 
 
 def parse_size_or_auto(text: str) -> int:

@@ -12,6 +12,7 @@ from kvferry.common.options import option
 from kvferry.common.values import parse_target
 from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
 from kvferry.config.common import (
+    DefaultCount,
     arena_dir_option,
     bandwidth_option,
     chunk_tokens_option,
@@ -21,6 +22,7 @@ from kvferry.config.common import (
     disk_write_option,
     dtype_option,
     host_option,
+    is_unset,
     memory_option,
     model_name_option,
     model_option,
@@ -38,6 +40,7 @@ from kvferry.config.common import (
     verify_option,
 )
 from kvferry.config.rdma import RdmaOptions
+from kvferry.errors import ConfigError
 from kvferry.types import DiskWrite, Verify
 
 
@@ -50,8 +53,8 @@ class UpConfig(RdmaOptions):
     """Options of a local cluster, shared by ``up``, ``demo`` and the serving benchmarks."""
 
     model: str = model_name_option()
-    prefill: int = cluster_option(1, "Number of prefill instances, each with its own sidecar.", positive=True)
-    decode: int = cluster_option(1, "Number of decode instances, each with its own sidecar.", positive=True)
+    prefill: int = cluster_option(DefaultCount(1), "Number of prefill instances, each with its own sidecar.", positive=True)
+    decode: int = cluster_option(DefaultCount(1), "Number of decode instances, each with its own sidecar.", positive=True)
     host: str = host_option()
     port: int = port_option(8000)
     path: PathPolicy = path_option()
@@ -127,9 +130,17 @@ class _EngineClusterConfig(ParallelConfig):
 class UpCommandConfig(_EngineClusterConfig):
     """Run a router, sidecars and engines on this host until interrupted. Processes that exit are restarted."""
 
+    instances: int | None = cluster_option(
+        None,
+        "Run one pool of this many equal vLLM instances, which the router divides between prefill and decode as the load "
+        "changes. It replaces --prefill and --decode.",
+        variable="UP_INSTANCES",
+        positive=True,
+    )
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each prefill rank, or auto. 0 disables it. Requires vLLM or SGLang.",
+        "Size of the KV store (shared prefix cache) for each prefill rank, or each rank of --instances, or auto. 0 disables it. "
+        "Requires vLLM or SGLang.",
         parse_size_or_auto,
         metavar="SIZE",
     )
@@ -149,6 +160,29 @@ class UpCommandConfig(_EngineClusterConfig):
         lambda text: shlex.join(shlex.split(text)),
     )
     sglang_args: str = model_option("", "As --vllm-args, for every SGLang server.", lambda text: shlex.join(shlex.split(text)))
+
+    def check_pool(self) -> None:
+        """Raise ConfigError if ``--instances`` is combined with another engine than vLLM, or with an option of one role."""
+        if self.instances is None:
+            return
+        if self.engine is not Engine.VLLM:
+            raise ConfigError(
+                "--instances requires --engine vllm",
+                why=f"the roles of the {self.engine.value} engine are fixed",
+                hint="Pass --engine vllm, or use --prefill and --decode.",
+            )
+        counts_hint = "Use --instances for one pool, or --prefill and --decode for fixed roles."
+        sizes_hint = "Give all instances one size, as in --vllm-args='--tensor-parallel-size 2'. Unequal sizes need fixed roles."
+        conflicts = (
+            ("--prefill", not is_unset(self.prefill), counts_hint),
+            ("--decode", not is_unset(self.decode), counts_hint),
+            ("--prefill-tp-size", self.prefill_tp_size > 1, sizes_hint),
+            ("--decode-tp-size", self.decode_tp_size > 1, sizes_hint),
+            ("--decode-store-bytes", self.decode_store_bytes != 0, "--store-bytes gives every instance a store."),
+        )
+        for flag, is_given, hint in conflicts:
+            if is_given:
+                raise ConfigError(f"--instances cannot be combined with {flag}", why="a pool has no fixed roles", hint=hint)
 
     def warnings(self) -> Iterator[str]:
         yield from _EngineClusterConfig.warnings(self)

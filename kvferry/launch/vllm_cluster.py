@@ -165,6 +165,8 @@ def configure_connector(**extra: object) -> dict[str, object]:
 
 
 def _num_instances(config: UpConfig) -> Sequence[tuple[Role, int]]:
+    if isinstance(config, UpCommandConfig) and config.instances:
+        return ((Role.BOTH, config.instances),)
     return (Role.PREFILL, config.prefill), (Role.DECODE, config.decode)
 
 
