@@ -119,6 +119,20 @@ def test_no_request_is_lost_to_scaling_to_a_drain_or_to_the_loss_of_redis(cluste
 
 
 @pytest.mark.extended
+def test_moving_from_fixed_roles_to_one_pool_and_deleting_its_pods_loses_no_request(cluster):
+    cluster.install(VALUES)
+    with send_traffic(cluster) as traffic:
+        traffic.expects_handoffs = False
+        cluster.install(VALUES | {"roles": ["prefill", "decode", "both"]})
+        cluster.install(VALUES | {"roles": ["both"]})
+        cluster.wait_for(lambda: not cluster.list_pods("prefill") + cluster.list_pods("decode"), "the fixed roles have gone")
+        traffic.check()
+        cluster.delete(*cluster.list_pods("both"))
+    assert len(cluster.list_pods("both")) == 2
+    assert not cluster.kubelet.incidents
+
+
+@pytest.mark.extended
 def test_stateful_set_with_host_network_and_an_init_container_rolls_over(runtime):
     cluster = start_with_mocks(runtime, num_nodes=4)  # An engine takes its host's ports.
     for index in range(2):

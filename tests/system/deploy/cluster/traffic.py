@@ -18,9 +18,13 @@ class Traffic:
     """``generate(prompt, num_tokens)`` returns the right answer. Each of the ``lengths`` gets four clients.
 
     Half of them stream, and half keep their connections open.
+
+    Attributes:
+        expects_handoffs: Clear it once instances of role ``both`` serve, which need not hand off such short prompts.
     """
 
     def __init__(self, cluster, generate, lengths, pause_seconds):
+        self.expects_handoffs = True
         self._cluster = cluster
         self._generate = generate
         self._pause_seconds = pause_seconds
@@ -47,7 +51,8 @@ class Traffic:
         self._cluster.wait_for(lambda: all(self._num_ended[each] > before[each] for each in before), "the requests have ended")
         self._cluster.log(f"{sum(self._num_ended.values())} requests have ended, of which {len(self._lost)} were lost")
         assert not self._lost
-        self._cluster.wait_for(lambda: self._count_transferred() > num_bytes, "KV is handed off", 120)
+        if self.expects_handoffs:
+            self._cluster.wait_for(lambda: self._count_transferred() > num_bytes, "KV is handed off", 120)
 
     def _count_transferred(self):
         total = 0
