@@ -18,13 +18,16 @@ pytestmark = [
 ]
 
 
-async def test_recipe_starts_without_warnings_hands_off_and_stores(tmp_path):
+@pytest.mark.parametrize("roles", [("kv_both", "kv_both"), ("kv_producer", "kv_consumer")], ids=["pool", "fixed"])
+async def test_recipe_starts_without_warnings_hands_off_and_stores(tmp_path, roles):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     async with contextlib.AsyncExitStack() as stack:
         fleet = stack.enter_context(production.Production(tmp_path))
         logs = [fleet.start_router()]
         urls = []
-        for script, _, _, _, *flags in production.VLLM:
+        [(script, _, _, _, *recipe)] = production.VLLM
+        for role in roles:
+            flags = [word.replace("kv_both", role) for word in recipe]
             logs.append(tmp_path / f"engine{len(logs)}.log")
             urls.append(await stack.enter_async_context(serving(model, logs[-1], None, *flags, within=[tmp_path / script])))
         await ready(urls)
@@ -32,7 +35,8 @@ async def test_recipe_starts_without_warnings_hands_off_and_stores(tmp_path):
         wait_until(lambda: admin.get("/ready").json()["whole"])
         request = {"model": "tiny", "prompt": make_prompts("production", 1)[0], "max_tokens": 4}
         fleet.connect("client").post("/v1/completions", json=request).raise_for_status()
-        assert await fetched(urls[1]) > 0
+        if "kv_consumer" in roles:  # A pool may serve a short prompt in one place. The last step checks its hand-offs.
+            assert await fetched(urls[1]) > 0
         assert admin.get(f"{urls[0]}/v1/models").status_code == 401
         wait_until(lambda: admin.post("/admin/api/ListPrefixes", json={}).json()["prefixes"])
         assert [production.list_warnings(log) for log in logs] == [[], [], []]

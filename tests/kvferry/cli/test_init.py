@@ -35,9 +35,9 @@ def read_variables(folder, **own):
 @pytest.mark.parametrize(
     ("commands", "num_values"),
     [
-        ([production.INIT, production.ROUTER, *production.VLLM], 8),
+        ([production.INIT, production.ROUTER, *production.VLLM], 7),
         ([production.INIT, production.ROUTER, *production.SGLANG], 7),
-        ([production.HELM], 4),
+        ([production.HELM], 5),
     ],
 )
 def test_recipe_needs_at_most_eight_values(commands, num_values):
