@@ -24,6 +24,8 @@ from kvferry.types import Role
 _MOVE_SECONDS = 4.0
 # Between two moves of a round, the scheduler counts the first on its target.
 _STAGGER_SECONDS = 0.01
+# A round considers only this many targets, so that its cost per stream does not grow with the pool.
+_MAX_TARGETS = 4
 _FIRST_BACKOFF_SECONDS = 4.0
 _MAX_BACKOFF_SECONDS = 300.0
 
@@ -77,12 +79,25 @@ class Rebalancer:
             return
         now = cluster.clock.now()
         num_excess = count_excess_tokens(source, cluster.peers.count_routers(), now)
-        if num_excess and self._can_send(source):
+        if not num_excess or not self._can_send(source) or self._is_draining():
+            return
+        if targets := self._list_targets(source, now):
             self._backoffs.expire(now)
             self._relieving.add(source)
-            _ = cluster.spawn(self._run_round(source, num_excess))
+            _ = cluster.spawn(self._run_round(source, targets, num_excess))
 
-    async def _run_round(self, source: Record, num_excess: float) -> None:
+    def _list_targets(self, source: Record, now: float) -> list[Record]:
+        """Return the emptiest instances that can receive streams from ``source``."""
+        pools = self._cluster.scheduler.pools
+        pool = pools.find(source)
+        allowed = {each for each in pool.records if self._can_receive(source, each, now)} if pool else set()
+        targets: list[Record] = []
+        while len(targets) < _MAX_TARGETS and (target := pools.choose_target(source, 0, allowed)):
+            allowed.remove(target)
+            targets.append(target)
+        return targets
+
+    async def _run_round(self, source: Record, targets: list[Record], num_excess: float) -> None:
         """Move the newest streams, which have the most of their output ahead of them."""
         duty = source.duty
         attempts = [each for each in self._attempts if each.name == source.instance.name]
@@ -92,10 +107,10 @@ class Rebalancer:
             for attempt in reversed(attempts):
                 if num_excess <= 0 or num_tries >= MAX_MOVES_AT_ONCE or source.duty is not duty:
                     break
-                if attempt.is_asking or not self._choose_target(source, attempt) or self._is_draining():
+                if attempt.is_asking or not self._choose_target(source, targets, attempt):
                     continue
                 num_tries += 1
-                if move := await self._start(source, attempt):
+                if move := await self._start(source, targets, attempt):
                     num_excess -= attempt.count_tokens()
                     endings.append(self._cluster.spawn(self._finish(attempt, move)))
                     await asyncio.sleep(_STAGGER_SECONDS)
@@ -104,7 +119,7 @@ class Rebalancer:
         finally:
             self._relieving.discard(source)
 
-    async def _start(self, source: Record, attempt: Movable) -> Move | None:
+    async def _start(self, source: Record, targets: list[Record], attempt: Movable) -> Move | None:
         """Bring the trail up to date and start a move, unless the attempt then turns out to be unfit for one."""
         move = None
         attempt.is_asking = True
@@ -113,7 +128,8 @@ class Rebalancer:
             if not attempt.is_stream:
                 await self._handover.fetch_snapshot(attempt)
             has_output = attempt.trail.read_last().num_output_tokens > 0
-            target = self._choose_target(source, attempt) if has_output and self._can_send(source) else None
+            may_start = has_output and self._can_send(source) and not self._is_draining()
+            target = self._choose_target(source, targets, attempt) if may_start else None
             if target and attempt.run.move(target.instance.name, seconds=_MOVE_SECONDS, is_optional=True):
                 move = attempt.run.current_move
         finally:
@@ -141,8 +157,8 @@ class Rebalancer:
         if attempt in self._attempts:
             self._backoffs.extend(attempt, self._cluster.clock.now(), 2 * _FIRST_BACKOFF_SECONDS)
 
-    def _choose_target(self, source: Record, attempt: Movable) -> Record | None:
-        """Return where an attempt should go now, if anywhere."""
+    def _choose_target(self, source: Record, targets: list[Record], attempt: Movable) -> Record | None:
+        """Return the one of ``targets`` to which an attempt should move now, if any."""
         scheduler = self._cluster.scheduler
         pool = scheduler.pools.find(source)
         if pool is None or not self._may_move(attempt):
@@ -157,17 +173,16 @@ class Rebalancer:
         suspended = self._cluster.registry.ledger.find_suspended(attempt.model, now)
         num_needed = attempt.count_room()
         allowed = set()
-        for target in pool.records:
+        for target in targets:
             name = target.instance.name
             if not self._can_receive(source, target, now) or attempt.model not in target.instance.models:
                 continue
             if name in suspended or (attempt.name, name) in suspended or self._monitors[name].free_tokens <= num_needed:
                 continue
-            if is_worth_moving(
-                num_left, scheduler.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
-            ):
+            transfer_seconds = scheduler.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
+            if is_worth_moving(num_left, transfer_seconds):
                 allowed.add(target)
-        return scheduler.pools.choose_target(source, num_tokens, allowed)
+        return scheduler.pools.choose_target(source, num_tokens, allowed) if allowed else None
 
     def _may_move(self, attempt: Movable) -> bool:
         run = attempt.run
