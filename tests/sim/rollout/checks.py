@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import math
 from itertools import pairwise
 
 from kvferry.errors import UnknownModelError
@@ -11,6 +13,8 @@ from tests.sim.rollout import oracle, usefulness
 
 # How long a router may count the requests of one that has died.
 MIRROR_SECONDS = 8.0
+_MIN_SECONDS_BETWEEN_TRIES = 4.0
+_MIN_TOKENS_LEFT = 16
 
 
 def check_request(world, history):
@@ -37,6 +41,31 @@ def check_arrival(world, instance, job):
         world.report(f"no room: {instance.name} has accepted {job.connection.history.name}")
 
 
+def check_duty_move(world, connection):
+    """Judge an attempt that is about to start, if it is a move off an instance that stays. Such a move must do no harm."""
+    history = connection.history
+    attempt = connection.attempt
+    owners = history.list_owners()
+    if not (owners and "move" in connection.headers.get("x-kvferry-features", "")):
+        return
+    source = owners[-1].instance
+    # A router may take a new instance for the one that was leaving from the same URL.
+    if source.is_leaving or not source.name.endswith("-0"):
+        return
+    attempt.is_for_duty = True
+    previous = history.attempts[-1]
+    move = f"{history.name} moves from {source.name} to {attempt.instance.name} for a duty"
+    if not connection.body.get("kv_transfer_params", {}).get("do_remote_prefill"):
+        world.report(f"no KV: {move}, without a hand-off")
+    if not source.has_proof or (not attempt.instance.has_proof and attempt.instance.troubled_at < 0):
+        world.report(f"no proof: {move}")
+    _, _, num_tokens, *_ = json.loads(connection.body["kvferry_trail"].splitlines()[-1])
+    if (num_left := owners[-1].job.max_tokens * history.request.num_samples - num_tokens) < _MIN_TOKENS_LEFT:
+        world.report(f"needless move: {move}, {num_left} tokens before its limit")
+    if previous.is_for_duty and previous is not owners[-1] and world.now() < previous.closed_at + _MIN_SECONDS_BETWEEN_TRIES:
+        world.report(f"no backoff: {move}, just after a try has failed")
+
+
 def check_expiry(world, instance, job):
     """Judge an offer that has expired. Until then it has kept a request's KV, and may have suspended the request."""
     history = job.connection.history
@@ -61,11 +90,16 @@ def check_outcomes(world, router):
     num_aborted = sum(each.was_aborted for each in histories)
     num_restarted = sum(attempt.has_failed for each in histories if not each.request.streams for attempt in each.attempts)
     num_unread = sum(each.has_left and bool(each.request.pause_seconds) for each in histories)
+    num_duty_moves = router.count("moved", metric="duty_moves")
+    num_other_takeovers = sum(not each.is_for_duty for each in takeovers)
+    has_faults = any(each.troubled_at > 0 for each in world.instances) or world.has_updates
+    num_certain_moves = sum(map(_count_certain_moves, histories))
     bounds = {
         # A request that does not stream starts over after a failure, and a slow client may leave before it reads its error.
         ("failed", "unsupported"): (0, sum(each.error is not None for each in histories) + num_restarted + num_unread),
         ("cancelled",): (0, sum(each.has_left for each in histories) + num_aborted),
-        ("moved",): (sum(map(_count_certain_moves, histories)), (len(takeovers) + num_aborted) * has_departures),
+        ("moved",): (num_certain_moves - num_duty_moves, (num_other_takeovers + num_aborted) * has_departures),
+        ("stayed",): (0, math.inf if has_departures or has_faults else 0),
         ("resumed", "completed"): (0, sum(each.has_failed for each in attempts)),
     }
     for outcomes, (low, high) in bounds.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import replace
 
 from kvferry.handoff import DataEndpoint
@@ -17,6 +18,7 @@ from tests.sim.rollout.sglang import SglangServer
 from tests.sim.rollout.vllm import VllmServer
 
 _LAYOUT = Layout(1, 2, 1, 8, DType.FLOAT16, 16)
+_ROLES = {"p": Role.PREFILL, "d": Role.DECODE, "b": Role.BOTH}
 
 
 class Instance:
@@ -26,6 +28,8 @@ class Instance:
         weights_name: What the engine knows its weights as. ``settings.weights`` is what they are.
         announced_weights: What routers can learn of them.
         offers: The job of each open offer and the function that ends it, by name.
+        num_sidecar_losses: While this is positive, it neither sends nor receives KV.
+        handoffs: How many prompts it has "received" and "lost".
         changed_at: When it last started, changed, or began or ceased to have a fault.
         troubled_at: When it last gave a router a reason to blame it.
     """
@@ -36,7 +40,8 @@ class Instance:
         self.name = f"{slot}-{sum(each.slot == slot for each in world.instances)}"
         self.host = slot if world.plan.keeps_urls else self.name
         self.url = f"http://{self.host}"
-        self.decodes = slot.startswith("d")
+        self.role = _ROLES[slot[0]]
+        self.decodes = self.role.decodes
         self.settings = settings
         self.has_plugin = settings.release != "fed1a3c"
         self.has_proof = HAS_PROOF and settings.release == "current"
@@ -44,6 +49,8 @@ class Instance:
         self.announced_weights = settings.weights
         self.is_draining = False
         self.is_terminating = False
+        self.num_sidecar_losses = 0
+        self.handoffs = Counter()
         self.left_at = math.inf
         self.died_at = math.inf
         self.changed_at = world.now() or -math.inf
@@ -79,7 +86,7 @@ class Instance:
 
     @property
     def is_serving(self):
-        return not (self.is_dead or self.is_stalled or self.is_leaving or self.scheduler.num_pauses)
+        return not (self.is_dead or self.is_stalled or self.is_leaving or self.scheduler.num_pauses or self.num_sidecar_losses)
 
     @property
     def knows_weights(self):
@@ -90,7 +97,7 @@ class Instance:
         # SGLang's fingerprint does not follow updates. Routers read its weight version instead.
         revision = self.announced_weights if kind == "vllm" else ""
         fingerprint = Fingerprint("m", revision, f"float16, vLLM's, plain, {self.settings.block_size} tokens a block")
-        worker = WorkerInfo(Role.DECODE if self.decodes else Role.PREFILL, "", "m", "", 0, _LAYOUT, fingerprint)
+        worker = WorkerInfo(self.role, "", "m", "", 0, _LAYOUT, fingerprint)
         address = NodeAddress(self.host, self.name)
         engine = EngineInfo(kind, self.url, 1, worker)
         self.node = NodeInfo(address, f"{self.host}:1", DataEndpoint(self.host, "", ""), None, self.is_draining, engine)

@@ -6,6 +6,7 @@ import json
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.http.response import Response
+from tests.sim.rollout import checks
 from tests.sim.rollout.history import Attempt
 
 _LATENCIES = (0.001, 0.001, 0.003, 0.02, 0.08)
@@ -84,7 +85,7 @@ class Connection:
     def note_fault(self):
         affected = [self.attempt] if self.attempt else []
         # Without streaming, only the prefill's response shows a router that a new request no longer needs that instance.
-        if self.history and not (self._instance.decodes or self.history.request.streams or "kvferry_trail" in self.body):
+        if self.history and not (self.attempt or self.history.request.streams or "kvferry_trail" in self.body):
             affected = [each for each in self.history.attempts if each.is_open and not each.is_resumed]
         for attempt in affected:
             attempt.failed_at = min(attempt.failed_at, self._world.now())
@@ -102,6 +103,7 @@ class Connection:
         self.attempt = Attempt(self._instance, self._world.now(), has_output or "kvferry_trail" in self.body)
         if len(attempts) < len(request.cuts):
             self._cut = request.cuts[len(attempts)]
+        checks.check_duty_move(self._world, self)
         attempts.append(self.attempt)
         if self._instance.is_stalled:
             self.note_fault()

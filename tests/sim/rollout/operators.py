@@ -25,11 +25,14 @@ class Operators:
 
     def disturb_recovery(self, trigger, history, target):
         """Start the events that wait for this attempt or query."""
-        number = next(self._recoveries[trigger])
         source = (history.list_owners() or history.attempts)[-1].instance
+        self.start_triggered(trigger, {"source": source, "target": target, "request": history})
+
+    def start_triggered(self, trigger, roles):
+        number = next(self._recoveries[trigger])
         for event in self._world.plan.events:
             if event.recovery == (trigger, number):
-                self._world.spawn(self._run(event, {"source": source, "target": target, "request": history}))
+                self._world.spawn(self._run(event, roles))
 
     async def _run(self, event, roles):
         world = self._world
@@ -85,6 +88,13 @@ class Operators:
     async def hang_and_die(self, instance, event):
         await self.hang(instance, event)
         await self.kill(instance, event)
+
+    async def lose_sidecar(self, instance, event):
+        instance.num_sidecar_losses += 1
+        instance.note_trouble()
+        await asyncio.sleep(event.seconds)
+        instance.num_sidecar_losses -= 1
+        instance.note_trouble()
 
     async def load_checkpoint(self, instance, event):
         """Load weights that are announced, but late."""

@@ -82,8 +82,9 @@ class Event:
 
     Attributes:
         subject: A slot of the fleet, a request, a "busy" decode instance or "all" instances. In a recovery, it can also be
-            that recovery's "source", "target" or "request".
-        recovery: If set, ``at`` counts from the run's "attempt" to resume, or its "query" to a source, with this number.
+            that recovery's "source", "target" or "request". After a change of duty, "source" is the instance that had it.
+        recovery: If set, ``at`` counts from the run's "attempt" to resume, its "query" to a source, or its change of "duty",
+            with this number.
         seconds: How long the action's effect lasts.
         successor: The settings of the instance that replaces one which exits.
     """
@@ -102,7 +103,7 @@ class Plan:
 
     Attributes:
         routers: When each starts.
-        slots: The start and the settings of each instance. The names of prefill instances start with "p".
+        slots: The start and the settings of each instance. Its name starts with its role: "p", "d", or "b" for both.
         is_discovered: Sidecars announce the instances. Otherwise the routers have only their URLs.
         keeps_urls: A replacement has the URL of its predecessor, as in a StatefulSet.
         has_states: The model has recurrent states, so that SGLang suspends a request while it offers its KV.
@@ -123,6 +124,10 @@ class Plan:
     router_stops: tuple[tuple[float, bool], ...] = ()
     directory_losses: tuple[tuple[float, float], ...] = ()
 
+    @property
+    def has_pool(self):
+        return any(slot.startswith("b") for slot in self.slots)
+
 
 def draw_plan(seed):
     plan = _Drawing(seed).draw()
@@ -132,7 +137,56 @@ def draw_plan(seed):
     losses = [(rng.uniform(1, 7), rng.choice((0, 0, 1, 6))) for _ in range(rng.choice((0, 0, 0, 1, 2)) * plan.is_discovered)]
     plan = replace(plan, routers=(*plan.routers, *added), router_stops=tuple(stops), directory_losses=tuple(losses))
     rng = Random(f"crowd {seed}")
-    return _crowd(plan, rng) if rng.random() < 0.06 else plan
+    if rng.random() < 0.06:
+        return _crowd(plan, rng)
+    rng = Random(f"pool {seed}")
+    return _add_pool(plan, rng) if plan.engine == "vllm" and rng.random() < 0.25 else plan
+
+
+def _add_pool(plan, rng):
+    """Give most instances both roles, add traffic whose mix shifts, and disturb the changes of duty that follow."""
+    keeps_roles = rng.random() < 0.3
+    slots = {}
+    renamed = {}
+    for name, slot in plan.slots.items():
+        renamed[name] = name if keeps_roles and name in ("p0", "d1") else f"b{len(slots)}"
+        slots[renamed[name]] = slot
+    for number in range(len(slots), rng.choice((4, 4, 5)) + keeps_roles):
+        slots[f"b{number}"] = 0.0, rng.choice([*slots.values()])[1]
+    # Streams outgrow one small KV cache. If all are small, the streams need more instances.
+    small, capacity = rng.choices((([], 0), (rng.sample([*slots][:3], 1), 64), ([*slots], 2048)), (5, 3, 2))[0]
+    for name in small:
+        at, settings = slots[name]
+        slots[name] = at, replace(settings, capacity=capacity)
+    delay = rng.uniform(0, 10)
+    events = [replace(each, at=each.at + delay * (not each.recovery)) for each in plan.events]
+    events = [replace(each, subject=renamed.get(each.subject, each.subject)) for each in events]
+    actions = (*_FAULTS, "terminate", "drain" if plan.is_discovered else "terminate", *["lose_sidecar"] * 4)
+    for action in rng.choices(actions, k=rng.choice((0, 0, 1, 1, 2))):
+        trigger = rng.choice(("duty", "duty", "attempt", "query"))
+        subject = rng.choice(("source", "source", "busy"))
+        at = rng.uniform(0, 5) if trigger == "duty" else 0.0
+        successor = rng.choice([*slots.values()])[1]
+        events.append(Event(at, action, subject, rng.choice((3, 8, 30)), successor, (trigger, rng.choice((0, 0, 1)))))
+    requests = (*plan.requests, *_draw_shifting_mix(plan.requests, rng))
+    return replace(plan, slots=slots, requests=requests, events=tuple(events), step_seconds=0.15)
+
+
+def _draw_shifting_mix(models, rng):
+    """Return long outputs, then enough prompts with short ones for a router to know their lengths, and maybe long ones again."""
+
+    def copy(name, at, **changes):
+        model = rng.choice(models)
+        return replace(model, name=name, at=_FIRST_REQUEST_AT + at, cuts=(), pause_seconds=0.0, **changes)
+
+    requests = [copy(f"l{number}", rng.uniform(0, 1), max_tokens=rng.randint(105, 125)) for number in range(rng.randint(3, 4))]
+    for number in range(33):
+        text = " ".join(["0", "0", *[str(100 + number)] * 45])
+        requests.append(copy(f"s{number}", rng.uniform(1, 4.5), max_tokens=rng.randint(1, 2), text=text, num_samples=1))
+    for number in range(rng.choice((0, 0, 0, 3))):
+        text = " ".join(["0", "0", *[str(200 + number)] * rng.randint(250, 450)])
+        requests.append(copy(f"k{number}", rng.uniform(9, 11), max_tokens=rng.randint(40, 60), text=text, num_samples=1))
+    return requests
 
 
 def _crowd(plan, rng):

@@ -115,9 +115,9 @@ def source_is_closed_before_the_takeover(original, attempt, body):
     return original(attempt, body)
 
 
-@_replaces("router.backends.proxy.resume.moves.Mover._ask", "leak")
-async def offer_is_not_withdrawn(original, mover, attempt, name, action, *arguments):
-    return b"" if action == "withdraw" else await original(mover, attempt, name, action, *arguments)
+@_replaces("router.backends.proxy.resume.handover.Handover.ask", "leak")
+async def offer_is_not_withdrawn(original, handover, attempt, name, action, *arguments):
+    return b"" if action == "withdraw" else await original(handover, attempt, name, action, *arguments)
 
 
 @_replaces("router.backends.vllm.attempt.VllmAttempt._fetch_from", "no KV")
@@ -143,3 +143,25 @@ def dead_router_stays_mirrored(*_):
 @_replaces("router.fleet.listings.Listings.complete", "needless error|no failover|no move|wrong count|lost")
 def empty_directory_means_departure(original, listings, listing, epoch, now):
     return listing
+
+
+@_replaces("router.backends.vllm.attempt.VllmAttempt._has_moving_kv", "no KV")
+def move_for_a_duty_recomputes(*_):
+    return True
+
+
+@_replaces("router.request.dispatch.Run.move", "wrong count")
+def move_for_a_duty_counts_as_a_drain(original, run, target, offer=None, seconds=0.0, **_):
+    return original(run, target, offer, seconds)
+
+
+@_replaces("router.backends.proxy.resume.rebalancing._Backoffs.is_waiting", "no backoff")
+def refused_move_for_a_duty_is_repeated(*_):
+    return False
+
+
+@_replaces("router.request.dispatch.Run._restore_source", "lost|cut answer|stuck")
+def failed_move_for_a_duty_drops_its_source(original, run, error):
+    if run.current_move.is_optional:
+        run._steps.cancel_held()
+    original(run, error)

@@ -18,6 +18,7 @@ from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.scheduling.plugins import create_policy
 from tests.sim.loop import SimClock
 from tests.sim.rollout import checks
 from tests.sim.rollout.directory import Connection
@@ -30,15 +31,16 @@ class Router:
         self._world = world
         plan = world.plan
         listed = () if plan.is_discovered else plan.slots
-        prefill, decode = (tuple(f"http://{slot}" for slot in listed if slot.startswith(role)) for role in "pd")
+        prefill, decode = (tuple(f"http://{slot}" for slot in listed if slot[0] in roles) for roles in ("pb", "db"))
         self._config = RouterConfig(prefill=prefill, decode=decode, engine=Engine(plan.engine))
         clock = SimClock(world.loop)
         self.is_stopping = False
         self._directory = Connection(world.directory, clock)
         # Routers that have only URLs have no directory to share.
         store = self._directory if plan.is_discovered else None
+        policy = create_policy(self._config.placement)
         with mock.patch("kvferry.router.fleet.cluster.open_store", return_value=store):
-            self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics())
+            self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics(), policy)
         self.cluster.shared.router_id = f"router-{len(world.routers):02}"
         self.cluster.rng = Random(world.rng.random())
         # These are costly, and only write to the log or watch for stalls of the router's loop, which no plan has.
@@ -53,6 +55,8 @@ class Router:
         self._watch_blame(self.cluster.registry, "instance_failed")
         self._watch_blame(self.cluster.registry.ledger, "note_outlier")
         loops = [self.cluster.run(self.backend)]
+        if plan.has_pool:
+            loops.append(self._watch_duties())
         if store:
             loops += [self.cluster.shared.run(), self.cluster.flights.run(store)]
         self._tasks = [world.loop.create_task(each) for each in loops]
@@ -75,9 +79,25 @@ class Router:
         call = Call(CHAT_PATH, {"x-request-id": name, "via": "1.1 kvferry"}, body, 100)
         return kind(name, call, self.backend, self._world.now(), math.inf, get_idle_seconds(self._config))
 
-    def count(self, *outcomes):
-        counter = self.cluster.metrics.counter("stream_failovers")
+    def count(self, *outcomes, metric="stream_failovers"):
+        counter = self.cluster.metrics.counter(metric)
         return sum(int(counter.labels(each)._value.get()) for each in outcomes)
+
+    async def _watch_duties(self):
+        """Count the changes from one duty to the other, and start the events that wait for them."""
+        world = self._world
+        changes = self.cluster.scheduler.pools.changes
+        duties = {}
+        while True:
+            await asyncio.sleep(0.5)
+            while changes:
+                _, url, duty, reason = changes.popleft()
+                world.log(f"router {world.routers.index(self)} gives {url} the duty {duty}: {reason}")
+                if duty and duties.get(url):
+                    world.totals[f"changes of duty to {duty.value}"] += 1
+                    world.totals["changes of duty for the load"] += reason.startswith(("The load", "The running"))
+                    world.operators.start_triggered("duty", {"source": world.by_url.get(url)})
+                duties[url] = duty
 
     def _release(self, params):
         name, addresses = keepers(params)

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from tests.sim.rollout import checks, model
 
+_LONG_PROMPT_TOKENS = 45
+
 
 class EngineError(Exception):
     def __init__(self, status, message):
@@ -128,12 +130,18 @@ class Scheduler:
         if job and job.is_aborted:
             raise AbortedError
 
+    async def compute_prompt(self, job):
+        """Take one step. In a pool, a long prompt takes several, without which no hand-off would be worth its cost."""
+        is_long = self._world.plan.has_pool and len(job.prompt) > _LONG_PROMPT_TOKENS
+        for _ in range(4 if is_long else 1):
+            await self.wait_for_step(job)
+
     async def prefill(self, job):
         """Return the KV of a job's first sample."""
         instance = self._instance
         await self._enqueue(job)
         if self._name_prefix(job) not in self._prefix_cache:
-            await self.wait_for_step(job)
+            await self.compute_prompt(job)
         provenance = model.compute_kv(instance.settings.weights, job.adapter)
         was_cached = self._name_prefix(job) in self._prefix_cache
         return Kv(instance, job.list_tokens(0), instance.weights_name, job.adapter, provenance, was_cached)

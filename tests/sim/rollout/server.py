@@ -52,13 +52,17 @@ class Server(ABC):
     def _admit(self, job):
         """Do the engine's own last step before the scheduler gets a job. Raises EngineError."""
 
+    def _answer_probe(self, connection):
+        """Return the additional fields of the response to a router's own prompt."""
+        return {}
+
     async def _route(self, scope, receive, send):
         connection = scope["connection"]
         if connection.path == CHAT_PATH:
             await self._chat(connection, send)
-        elif connection.path == "/v1/completions":  # A router's canary.
+        elif connection.path == "/v1/completions":  # A router's canary or probe.
             await self._scheduler.wait_for_step()
-            await _respond(send, 200, {"choices": [{"text": "", "finish_reason": "length"}]})
+            await _respond(send, 200, {"choices": [{"text": "", "finish_reason": "length"}], **self._answer_probe(connection)})
         elif connection.path == "/detokenize":
             await _respond(send, 200, {"prompt": "".join(map(model.detokenize, connection.body["tokens"]))})
         elif connection.path == "/v1/models":

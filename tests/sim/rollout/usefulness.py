@@ -96,6 +96,8 @@ def _is_movable(world, history, owner, since):
     others = [each for each in world.instances if each.decodes and each is not source]
     if not all(_is_settled(each, since) for each in others) or source.changed_at > since - _SETTLED_SECONDS or source.is_stalled:
         return False
+    if source.num_sidecar_losses:
+        return False
     if history.has_left or history.was_aborted or history.request.pause_seconds:  # A slow client's trail is far behind.
         return False
     if history.request.num_samples > 1 and not all(map(_is_current, others)):  # Only a fleet with the plug-in splits samples.

@@ -55,6 +55,8 @@ class VllmServer(Server):
         ]
         loads = map(self._instance.count_reported, range(settings.num_ranks))
         lines += [f'vllm:num_requests_running{{engine="{rank}"}} {load}' for rank, load in enumerate(loads)]
+        for outcome in ("received", "lost") if self._world.plan.has_pool else ():
+            lines.append(f'vllm:kvferry_{outcome}_prompts_total{{engine="0"}} {self._instance.handoffs[outcome]}')
         return "\n".join(lines)
 
     def _read_fields(self, connection):
@@ -85,12 +87,20 @@ class VllmServer(Server):
     async def _prefill(self, job):
         name = job.connection.body["kv_transfer_params"].get("transfer_id") or self._world.draw_name()
         kv = await self._scheduler.prefill(job)
-        if name not in self._scheduler.declined:
+        if not (name in self._scheduler.declined or self._instance.num_sidecar_losses):
             self._scheduler.kept[name] = kv
+        return self._describe_kv(name, job.rank)
+
+    def _answer_probe(self, connection):
+        return self._describe_kv(self._world.draw_name(), 0) if "kv_transfer_params" in connection.body else {}
+
+    def _describe_kv(self, name, rank):
+        if self._instance.num_sidecar_losses:
+            return {"kv_transfer_params": {"do_remote_prefill": False}}
         params = {"do_remote_prefill": True, "remote_request_id": name}
         params |= {"remote_host": self._instance.host, "remote_port": 1, "remote_other_ranks": []}
         if self._instance.settings.num_ranks > 1:
-            params["remote_dp_rank"] = job.rank
+            params["remote_dp_rank"] = rank
         return {"kv_transfer_params": params}
 
     async def _receive_kv(self, job):
@@ -101,8 +111,12 @@ class VllmServer(Server):
         for sample in job.list_unfinished():
             kv = loaded.get(sample, common)
             job.received[sample] = kv if kv and not self._scheduler.find_mismatch(job, sample, kv) else None
+        if params.get("do_remote_prefill"):
+            self._instance.handoffs["received" if any(job.received.values()) else "lost"] += 1
+        if common and not any(job.outputs) and common.holder.role is self._instance.role:
+            self._world.totals["hand-offs within a pool"] += 1
         if not any(job.received.values()):
-            await self._scheduler.wait_for_step(job)
+            await self._scheduler.compute_prompt(job)
 
     async def _load(self, job, params):
         if not params.get("do_remote_prefill"):
@@ -111,6 +125,8 @@ class VllmServer(Server):
         holder = self._world.find_host(params["remote_host"])
         deadline = self._world.now() + _LOAD_SECONDS
         while not (holder.is_dead or name in holder.scheduler.declined) and self._world.now() < deadline:
+            if self._instance.num_sidecar_losses or holder.num_sidecar_losses:
+                break
             if name in holder.scheduler.kept and not holder.is_stalled:
                 return holder.scheduler.kept.pop(name)
             await self._scheduler.wait_for_step(job)
