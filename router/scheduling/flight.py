@@ -18,8 +18,6 @@ __all__ = ["Flight", "Progress"]
 _MIN_TPOT_TOKENS = 4
 # Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
 _MAX_SIZING_HIT = 0.3
-# A shorter prefill hardly shows among the decode steps of its instance.
-_MIN_SEPARABLE_STEPS = 3
 
 
 class Progress(Enum):
@@ -211,8 +209,7 @@ class Flight:
             return True
         plan = self.prediction.plan
         wire_seconds = self._predict_wire_seconds(plan.uncached_tokens)
-        min_seconds = _MIN_SEPARABLE_STEPS * self._profile.step.coefficients[0]
-        return not self.demand.aggregated and plan.compute > max(min_seconds, wire_seconds)
+        return not self.demand.aggregated and plan.compute > max(self._profile.brief_prefill_seconds, wire_seconds)
 
     def _predict_wire_seconds(self, num_tokens: int) -> float:
         return self._network.predict_typical_seconds(num_tokens * self._profile.kv_bytes_per_token.value)

@@ -24,13 +24,17 @@ _DEFAULT_SLOTS = 256
 # Until this many responses have ended, a stream is expected to grow by at least this many tokens. Short ones end first.
 _MIN_RESPONSES = 32
 _UNKNOWN_GROWTH_TOKENS = 1024
-_MIN_KNOWN_SECONDS = 4.0
+_MIN_WARMUP_SECONDS = 4.0
+_WARMUP_LIFETIMES = 5
 # A request spends up to about this long in a prefill queue, which is the default of --max-backlog.
 _QUEUE_SECONDS = 2.0
 # The mean needs fade slowly, to be steady. They restart from the recent ones if the mix of the load has shifted: if decode's
 # fraction differs by this part of the smaller phase's, and by at least an instance.
 _MEAN_SECONDS = 90.0
 _RECENT_SECONDS = 12.0
+# At low rates both fade more slowly, so that the recent needs rest on this many requests.
+_MIN_RECENT_REQUESTS = 48
+_MAX_SLOWDOWN = 3.0
 _MIN_SHIFT = 0.3
 _LOAD_SECONDS = 8.0
 _STALL_FADE_SECONDS = 3.0
@@ -158,6 +162,8 @@ class Needs:
     sizes: dict[Record, float] = field(default_factory=dict)
     _counters: dict[Record, _Counters] = field(default_factory=dict)
     _recent: Split = field(default_factory=Split)
+    _num_requests: int = 0
+    _rate: float = 0.0
 
     def update(self, records: Sequence[Record], profile: Profile, objective: float, seconds: float) -> None:
         """Take a sample, ``seconds`` after the previous one."""
@@ -189,12 +195,23 @@ class Needs:
         sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
         self.load.add(sample, _LOAD_SECONDS)
         if flow.num_tokens or prefill_seconds:
-            self._add_sample(sample, len(records))
-        self.is_known = len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= _MIN_KNOWN_SECONDS
+            self._add_sample(sample, profile.num_requests - self._num_requests, len(records))
+        self._num_requests = profile.num_requests
+        if not self.is_known and self._has_warmed_up(profile):
+            self.is_known = True
+            self.mean = replace(self._recent)
 
-    def _add_sample(self, sample: Split, num_instances: int) -> None:
-        self.mean.add(sample, _MEAN_SECONDS)
-        self._recent.add(sample, _RECENT_SECONDS)
+    def _has_warmed_up(self, profile: Profile) -> bool:
+        """Return whether streams have had time to accumulate. Until then, decode seems to need too little."""
+        lifetime = profile.step.coefficients[0] * profile.output_tokens.value
+        min_seconds = max(_MIN_WARMUP_SECONDS, min(_WARMUP_LIFETIMES * lifetime, _MEAN_SECONDS / 2))
+        return len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= min_seconds
+
+    def _add_sample(self, sample: Split, num_requests: int, num_instances: int) -> None:
+        self._rate = _smooth(self._rate, num_requests / sample.seconds, sample.seconds, _RECENT_SECONDS)
+        slowdown = min(max(1.0, _MIN_RECENT_REQUESTS / _RECENT_SECONDS / (self._rate + 1e-9)), _MAX_SLOWDOWN)
+        self.mean.add(sample, slowdown * _MEAN_SECONDS)
+        self._recent.add(sample, slowdown * _RECENT_SECONDS)
         fraction = self.mean.decode_fraction
         min_shift = max(_MIN_SHIFT * min(fraction, 1 - fraction), 1 / num_instances)
         if abs(self._recent.decode_fraction - fraction) > min_shift:

@@ -13,6 +13,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.moves import choose_target
 from kvferry.router.scheduling.duties.needs import Needs
+from kvferry.router.scheduling.duties.objective import DerivedObjective
 from kvferry.router.scheduling.duties.obstacles import Stranded, explain_isolation
 from kvferry.router.scheduling.duties.roster import Roster
 from kvferry.router.scheduling.estimates.engines import Profile
@@ -21,8 +22,6 @@ from kvferry.types import Role
 _UPDATE_SECONDS = 0.5
 # A large fleet is updated less often, to bound the router's time.
 _MAX_INSTANCES_PER_SECOND = 256
-# Without --tpot-objective, a response may be this many times slower than on an idle instance.
-_MAX_SLOWDOWN = 3.3
 _MAX_CHANGES = 4096
 
 
@@ -50,6 +49,7 @@ class Pool:
     roster: Roster = field(default_factory=Roster)
     tpot_objective: float = 0.0
     has_duties: bool = False
+    objective_estimate: DerivedObjective = field(default_factory=DerivedObjective)
     stranded: Stranded = field(default_factory=Stranded)
     partial_models: Container[str] = ()
 
@@ -102,7 +102,7 @@ class Pools:
         for pool in self.pools:
             instance = pool.records[0].instance
             profile = self._get_profile(instance)
-            pool.tpot_objective = self._tpot_objective or _MAX_SLOWDOWN * profile.step.predict(1.0, 1.0, 0.0)
+            pool.tpot_objective = self._tpot_objective or pool.objective_estimate.update(profile, seconds)
             pool.needs.update(pool.records, profile, pool.tpot_objective, seconds)
             if self._assigns_duties and instance.kv_format.engine == VLLM:
                 assigned = self._assign(pool, now)
@@ -147,8 +147,8 @@ class Pools:
 
 
 def _find_partial_models(records: Iterable[Record]) -> set[str]:
-    listings = [set(models) for models in {each.instance.models for each in records}]
-    return set.union(*listings) - set.intersection(*listings)
+    first, *others = (set(models) for models in {each.instance.models for each in records})
+    return first.union(*others) - first.intersection(*others)
 
 
 def _group_compatible(records: Iterable[Record]) -> list[list[Record]]:

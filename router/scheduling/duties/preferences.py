@@ -60,6 +60,8 @@ def _narrow(candidates: Candidates, decodes: list[Record], forecast: Forecast) -
     prefills: Sequence[Record] = [each for each in candidates.prefills if each.duty is not Role.DECODE]
     if not (prefills or candidates.allows_local):
         prefills = candidates.prefills
+    elif candidates.allows_local and _is_served_in_one_place(decodes, forecast):
+        prefills = ()
     decodes = [each for each in decodes if has_room(each, forecast.profile, forecast.num_tokens)] or decodes
     narrowed = []
     if receivers := [each for each in decodes if not each.is_isolated]:
@@ -67,6 +69,12 @@ def _narrow(candidates: Candidates, decodes: list[Record], forecast: Forecast) -
     if isolated := [each for each in decodes if each.is_isolated]:
         narrowed.append(replace(candidates, prefills=(), decodes=isolated))
     return narrowed
+
+
+def _is_served_in_one_place(decodes: Sequence[Record], forecast: Forecast) -> bool:
+    """Return whether the prompt is so short that a hand-off gains nothing. Fixed decode instances are still spared it."""
+    is_brief = forecast.predict_cold_seconds() <= forecast.profile.brief_prefill_seconds
+    return is_brief and all(each.duty for each in decodes)
 
 
 def _get_name(record: Record) -> str:

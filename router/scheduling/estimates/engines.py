@@ -17,6 +17,7 @@ _PREFILLS_PER_SAMPLE = 6
 # An instance that is avoided for being slow yields no samples, so its slowdown fades.
 _SLOWDOWN_SECONDS = 60.0
 _SLOWDOWN_GAIN = 0.1
+_BRIEF_STEPS = 2.5
 
 
 def prefill_features(num_tokens: float, num_uncached: float) -> tuple[float, float, float]:
@@ -58,6 +59,11 @@ class Profile:
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
         self.min_prefill_latency = math.inf
+
+    @property
+    def brief_prefill_seconds(self) -> float:
+        """The longest prefill that gains nothing from a hand-off, which itself takes one more step."""
+        return _BRIEF_STEPS * self.step.coefficients[0]
 
 
 @dataclass(slots=True)

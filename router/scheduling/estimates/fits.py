@@ -49,6 +49,10 @@ class Samples:
         if len(self._recent) > _NUM_KEPT:
             del self._sorted[bisect_left(self._sorted, self._recent.popleft())]
 
+    def get_quantile(self, fraction: float) -> float:
+        """Return the sample that this fraction of them is below. There must be one."""
+        return self._sorted[int(fraction * len(self._sorted))]
+
     def count_above(self, value: float) -> int:
         return len(self._sorted) - bisect_right(self._sorted, value)
 
