@@ -28,8 +28,22 @@ ACTIONS = {
     "plan": _Action(
         PlanConfig,
         "kvferry.sim.commands.plan",
-        ("--rate 20 --ttft-objective 1s --plot plan.svg", "--trace trace.jsonl --model qwen3-32b --gpus-per-instance 2"),
-        ("--trace", "--rate", "--model", "--gpu", "--gpus-per-instance", "--ttft-objective", "--tpot-objective", "--plot"),
+        (
+            "--gpus 32",
+            "--rate 20 --ttft-objective 1s --plot plan.svg",
+            "--trace trace.jsonl --model qwen3-32b --gpus-per-instance 2",
+        ),
+        (
+            "--gpus",
+            "--trace",
+            "--rate",
+            "--model",
+            "--gpu",
+            "--gpus-per-instance",
+            "--ttft-objective",
+            "--tpot-objective",
+            "--plot",
+        ),
     ),
     "compare": _Action(
         CompareConfig,

@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from kvferry.sim.config import OfflineOptions, SimOptions
+from kvferry.sim.config import SIZING_OPTIONS, OfflineOptions, PlanConfig, SimOptions
 from kvferry.sim.estimate import RATE_TOKENS, USABLE_MEMORY, find_expert_batch, find_weight_tflops, resolve_gpu, resolve_shape
 from kvferry.sim.inputs import Workload
 from kvferry.sim.model.spec import ClusterSpec
@@ -51,7 +51,9 @@ def list_assumptions(options: SimOptions, spec: ClusterSpec, workload: Workload 
     """Describe a run. The settings follow the fields of ``options``, so a new option is listed without a change here."""
     shape = resolve_shape(options)
     derived = _derive_settings(options, shape, spec)
-    unused = _CHAT_OPTIONS if options.trace else ("trace_time_unit",)
+    unused: tuple[str, ...] = _CHAT_OPTIONS if options.trace else ("trace_time_unit",)
+    if isinstance(options, PlanConfig) and options.gpus:
+        unused += SIZING_OPTIONS
     settings: dict[str, dict[str, Setting]] = {}
     for field in fields(options):
         group = field.metadata["group"]
@@ -145,5 +147,7 @@ def _describe_cluster(options: SimOptions, spec: ClusterSpec) -> Iterator[str]:
         yield f"The weights and the {precision}KV cache share {USABLE_MEMORY:.0%} of the GPU memory."
     yield "Tensor parallelism scales perfectly, apart from the two efficiencies."
     yield f"A store holds {spec.store_tokens:,} tokens." if spec.store_tokens else "The instances have no store."
+    if spec.store_tokens and spec.has_decode_stores:
+        yield "Every instance has a store, which keeps the prompts that it computes."
     if not isinstance(options, OfflineOptions):
-        yield "Each row is one router, without KV events. Those of kvferry queue requests to meet --tpot-objective."
+        yield "Each row is one router, without KV events. Without --pool, kvferry's is given --tpot-objective."

@@ -21,6 +21,9 @@ from kvferry.workers import hub
 
 __all__ = ["Admission", "CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
 
+SIZING_OPTIONS = ("rate", "prefill", "decode", "max_instances", "slow_nic", "placement", "plot")
+"""The options of ``kvferry sim`` that do not apply with ``--gpus``."""
+
 
 class Admission(Enum):
     """What the router does with a request when its instances are busy."""
@@ -193,7 +196,10 @@ class OfflineOptions(SimOptions):
     """The options that do not apply to live routers."""
 
     store_bytes: int = _cluster(
-        256 << 30, "KV store per prefill instance, or 0 for none.", parse_size, variable="SIM_STORE_BYTES"
+        256 << 30,
+        "KV store per prefill instance, or 0 for none. With --gpus, all have one.",
+        parse_size,
+        variable="SIM_STORE_BYTES",
     )
     routers: int = _routing(1, "Number of routers. Each request reaches one at random.", variable="SIM_ROUTERS", positive=True)
     kv_events: bool = _routing(True, "Instances publish KV events, so the router knows what they cache.")
@@ -208,7 +214,8 @@ class OfflineOptions(SimOptions):
 class PlanConfig(OfflineOptions):
     """Find how many prefill and decode instances a load needs to meet its latency objectives, by simulation.
 
-    The exit status is 1 if no simulated cluster meets them. To compare placement policies, run ``kvferry sim compare``.
+    With ``--gpus``, find the highest rate that they sustain without disaggregation, with the best fixed split and with one pool.
+    The exit status is 1 if no simulated cluster meets the objectives. To compare placement policies, run ``kvferry sim compare``.
     To check the simulator against real routers, run ``kvferry sim live``.
     """
 
@@ -222,8 +229,12 @@ class PlanConfig(OfflineOptions):
         None,
         "Requests to simulate.",
         positive=True,
-        default_text="a trace's first 20,000, or two minutes of chats (2,000 to 20,000)",
+        default_text="a trace's first 20,000, or two minutes of chats (2,000 to 20,000); with --gpus, enough for a steady state",
     )
+    shift: float | None = _workload(
+        None, "With --gpus, alternate this often between the workload and one with long outputs.", parse_duration, positive=True
+    )
+    gpus: int | None = _cluster(None, "Find the best way to deploy this many GPUs.", variable="SIM_GPUS", positive=True)
     goodput: float = _fraction(0.95, "Fraction of the requests that must meet both objectives.", group="objectives")
     prefill: int | None = _cluster(None, "Fix the number of prefill instances.", variable="SIM_PREFILL", positive=True)
     decode: int | None = _cluster(None, "Fix the number of decode instances.", variable="SIM_DECODE", positive=True)
@@ -240,6 +251,13 @@ class PlanConfig(OfflineOptions):
     placement: str = _routing(
         "auto", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", values.parse_name
     )
+
+    def warnings(self) -> Iterator[str]:
+        yield from OfflineOptions.warnings(self)
+        if self.gpus:
+            yield from self._ignored("with --gpus", *SIZING_OPTIONS)
+        else:
+            yield from self._ignored("without --gpus", "shift")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

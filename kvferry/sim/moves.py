@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator
 from random import Random
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from simpy import Event
 
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.duties.moves import MAX_MOVES_AT_ONCE, count_excess_tokens
+from kvferry.router.scheduling.duties.moves import MAX_MOVES_AT_ONCE, count_excess_tokens, is_worth_moving
 from kvferry.router.scheduling.flight import Flight
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.model.cluster import Cluster
@@ -53,11 +54,20 @@ class Mover:
         for job in jobs[-MAX_MOVES_AT_ONCE:]:
             num_tokens = job.request.num_prompt_tokens + job.engine.count_generated(job)
             target = self._scheduler.pools.choose_target(source, num_tokens) if num_excess > 0 else None
+            if target and not self._is_worth_moving(job, num_tokens, source, target):
+                continue
             flight = target and self._scheduler.place_move(self._flights[job].demand, target.instance.name, env.now, self._rng)
             if flight:
                 num_excess -= num_tokens
                 self._moving.add(job)
                 env.process(self._move(job, flight))
+
+    def _is_worth_moving(self, job: Job, num_tokens: int, source: Record, target: Record) -> bool:
+        """Apply the router's rule to a request without a token limit."""
+        now = self._cluster.env.now
+        num_bytes = num_tokens * job.engine.spec.kv_bytes_per_token
+        seconds = self._scheduler.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
+        return is_worth_moving(math.inf, seconds)
 
     def _move(self, job: Job, flight: Flight) -> Generator[Event, Any, None]:
         has_moved = yield from self._cluster.move(job, flight.pair.decode.name)

@@ -9,7 +9,7 @@ import math
 from bisect import bisect_right
 from collections import ChainMap
 from collections.abc import Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from random import Random
 from typing import Any
@@ -33,7 +33,7 @@ from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Engine, Gap, Job
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.moves import Mover
-from kvferry.sim.policies import JOINT_REMOTE, create_policy
+from kvferry.sim.policies import AUTO_REMOTE, JOINT_REMOTE, create_policy
 from kvferry.sim.referee import Referee
 from kvferry.sim.results import Objectives, Outcome
 from kvferry.sim.workload import TOKEN_CHARS, render_prompt
@@ -51,7 +51,12 @@ _CONNECTOR: dict[str, Any] = {"remote_other_ranks": []}  # Identifies KvferryCon
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """The settings of the simulated routers. Each request reaches one of them at random."""
+    """The settings of the simulated routers. Each request reaches one of them at random.
+
+    Attributes:
+        has_objective: They are given the TPOT objective. Otherwise it only judges their results.
+        has_moves: The engines can move running streams.
+    """
 
     policy: str
     objectives: Objectives
@@ -60,6 +65,12 @@ class Routing:
     has_kv_events: bool = True
     seed: int = 0
     num_routers: int = 1
+    has_objective: bool = True
+    has_moves: bool = True
+
+    @property
+    def tpot_objective(self) -> float:
+        return self.objectives.tpot if self.has_objective and self.policy != AUTO_REMOTE else 0.0
 
 
 class Simulation:
@@ -132,7 +143,9 @@ class _Router:
         self._env = cluster.env
         self._spec = cluster.spec
         self._routing = routing
-        policy = policy or create_policy(routing.policy, self._spec.engine, routing.objectives)
+        policy = policy or create_policy(
+            routing.policy, self._spec.engine, replace(routing.objectives, tpot=routing.tpot_objective)
+        )
         self.scheduler = Scheduler(_register(self._spec), policy)
         self._history = None if routing.policy == "load" else RoutingHistory()
         self._overlap = Overlap()
@@ -170,7 +183,7 @@ class _Router:
     def _create_controller(self) -> Controller:
         goals = self._routing.objectives
         ttft = goals.ttft if self._routing.admission is Admission.REJECT else 0.0
-        limits = Limits(ttft_objective=ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=goals.tpot)
+        limits = Limits(ttft_objective=ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=self._routing.tpot_objective)
         return Controller(self.scheduler, limits)
 
     def _grow(self) -> None:
@@ -192,7 +205,8 @@ class _Router:
                 name, engine.num_running + len(engine.waiting), self._env.now, engine.spec.kv_tokens
             )
         self.scheduler.pools.update(self._env.now)
-        self.mover.sweep()
+        if self._routing.has_moves:
+            self.mover.sweep()
 
     def admit(self, request: Request) -> Generator[Event, Any, None]:
         is_exact = self._routing.has_kv_events and self._routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
@@ -254,7 +268,7 @@ class _Router:
             hit_ratios={name: ratio for name, ratio in hits.items() if ratio},
             hit_weight=_HIT_WEIGHT,
             engine=VLLM,
-            needs_handoff=is_sglang or self._routing.policy == JOINT_REMOTE,
+            needs_handoff=(is_sglang and self._spec.num_prefills > 0) or self._routing.policy == JOINT_REMOTE,
             prompt_tokens=length if is_tokenized else 0,
             prompt_bytes=length * TOKEN_CHARS,
             stored_ratios=stored,

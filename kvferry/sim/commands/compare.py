@@ -44,9 +44,8 @@ def run(config: CompareConfig) -> int:
         spec, requests = apply_scenario(scenario, base, windows[number])
         rates[scenario].append(measure_rate(requests))
         for name, rounds in results[scenario].items():
-            rounds.append(
-                summarize(Simulation(spec, build_routing(config, name, config.seed + number)).run(requests), objectives)
-            )
+            simulation = Simulation(spec, build_routing(config, name, config.seed + number))
+            rounds.append(summarize(simulation.run(requests), objectives, simulation.gaps))
             row = {"scenario": scenario, "round": number, "rate": rates[scenario][-1], "policy": name}
             rows.append({**row, "reimplemented": name in REIMPLEMENTED, **asdict(rounds[-1])})
     if config.json:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from enum import Enum
 from statistics import fmean, stdev
@@ -34,6 +34,7 @@ _COLUMNS = {
     "ttft_p99": ("p99", 1, 2),
     "tpot_p50": ("TPOT p50, ms", 1e3, 1),
     "tpot_p99": ("p99", 1e3, 1),
+    "gap_p99": ("gap p99", 1e3, 0),
     "hit_ratio": ("hits", 1, 2),
     "local": ("local", 1, 2),
     "unserved": ("unserved", 1, 2),
@@ -123,13 +124,16 @@ def _describe_source(options: SimOptions) -> str:
     return f"{presets} Estimated, not measured: {missing}." if missing else presets
 
 
-def print_table(heading: str, rows: Iterable[tuple[str, Sequence[Summary]]]) -> None:
-    """Print the mean of each row's rounds, with standard deviations for the main statistics."""
+def print_table(heading: str, rows: Iterable[tuple[str, Sequence[Summary]]], *, rates: Mapping[str, float] | None = None) -> None:
+    """Print the mean of each row's rounds, with standard deviations for the main statistics. ``rates`` adds a first column."""
     table = Table(heading, box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
+    if rates:
+        table.add_column("requests/s", justify="right", overflow="fold")
     for title, _, _ in _COLUMNS.values():
         table.add_column(title, justify="right", overflow="fold")
     for name, rounds in rows:
-        table.add_row(name, *(_format_cell(collect(rounds, statistic), statistic) for statistic in _COLUMNS))
+        cells = [_format_cell(collect(rounds, statistic), statistic) for statistic in _COLUMNS]
+        table.add_row(name, *([f"{rates[name]:.4g}"] if rates else []), *cells)
     create_console(piped_width=140).print(table)
 
 

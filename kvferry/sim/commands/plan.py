@@ -9,6 +9,7 @@ from dataclasses import asdict, replace
 from kvferry.common.charts import check_plot_file
 from kvferry.errors import ConfigError
 from kvferry.sim.assumptions import list_assumptions
+from kvferry.sim.commands import arrange
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.commands.plots import plot_plan
 from kvferry.sim.config import PlanConfig
@@ -36,6 +37,8 @@ def run(config: PlanConfig) -> int:
         ConfigError: An option is invalid.
         InvalidRequestError: The trace is malformed.
     """
+    if config.gpus:
+        return arrange.run(config, config.gpus)
     if config.plot:
         check_plot_file(config.plot)
     spec = _build_largest(config)
@@ -46,8 +49,8 @@ def run(config: PlanConfig) -> int:
     rate = measure_rate(requests)
 
     def simulate(num_prefills: int, num_decodes: int) -> float:
-        outcomes = Simulation(replace(spec, num_prefills=num_prefills, num_decodes=num_decodes), routing).run(requests)
-        summary = results[num_prefills, num_decodes] = summarize(outcomes, routing.objectives)
+        simulation = Simulation(replace(spec, num_prefills=num_prefills, num_decodes=num_decodes), routing)
+        summary = results[num_prefills, num_decodes] = summarize(simulation.run(requests), routing.objectives, simulation.gaps)
         print_progress(f"run {len(results)}: {num_prefills}P{num_decodes}D has goodput {summary.goodput:.3f}")
         return summary.goodput
 

@@ -46,3 +46,12 @@ def test_sim_live_command_serves_every_request_of_a_small_workload(capsys):
     joint, prefix = json.loads(capsys.readouterr().out)["rows"]
     assert (joint["router"], joint["live"]["unserved"], prefix["live"]["unserved"]) == ("kvferry joint", 0, 0)
     assert prefix["live"]["local"] == prefix["simulated"]["local"] == 0
+
+
+@pytest.mark.slow
+def test_sim_live_command_hands_off_within_one_pool(capsys):
+    flags = "--model=llama-3-8b --requests=10 --output-tokens=4 --prefill=2 --decode=1 --pool --rate=5 --json"
+    assert main(["sim", "live", *flags.split()]) == 0
+    [row] = json.loads(capsys.readouterr().out)["rows"]
+    assert row["live"]["unserved"] == 0
+    assert row["live"]["local"] < 0.5

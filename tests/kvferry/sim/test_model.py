@@ -194,3 +194,16 @@ def test_prefill_fetches_a_stored_prefix_or_recomputes_it(may_fetch, bandwidth, 
     cluster.env.run()
     job = cluster.prefill("prefill-1", PROMPT, cluster.create_handoff(is_bootstrapped=False), may_fetch=may_fetch)
     assert time_of(job.first_token) == seconds
+
+
+def test_moved_job_continues_on_its_target_and_leaves_nothing_behind():
+    cluster = Cluster(Environment(), SPEC)
+    job = cluster.decode("decode-0", replace(PROMPT, num_output_tokens=50), None)
+    cluster.env.run(job.first_token)
+    cluster.env.run(cluster.env.now + 0.1)
+    assert cluster.env.run(cluster.env.process(cluster.move(job, "decode-1")))
+    cluster.env.run(job.finished)
+    source, target = cluster.engines["decode-0"], cluster.engines["decode-1"]
+    assert [sum(gap.num_tokens for gap in each.gaps) for each in (source, target)] == [10, 39]
+    assert max(gap.seconds for gap in target.gaps) == pytest.approx(211 / 2000 + 0.011, abs=0.002)
+    assert not any(each.cache.num_used_tokens or each.num_running for each in (source, target))

@@ -45,7 +45,7 @@ class Flood:
 
 
 class Engines(MockCluster):
-    """The instances of one model. They announce their batch size, as vLLM does with kvferry's plug-in."""
+    """The instances of one model."""
 
     def __init__(self, model):
         spec = build_cluster(LiveConfig(), 1, 1, store_bytes=0)
@@ -57,8 +57,6 @@ class Engines(MockCluster):
         async def describe(request, handler):
             if request.path == "/v1/models":
                 return web.json_response({"data": [{"id": self._model}]})
-            if request.path == "/health":
-                return web.Response(headers={"x-kvferry-batch-size": str(BATCH_SIZE)})
             return await handler(request)
 
         application = super()._build_application(name)

@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +28,7 @@ from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.results import Outcome, Summary, summarize
 from kvferry.sim.router import Simulation
 from kvferry.sim.scenarios import DESCRIPTIONS, apply_scenario
-from kvferry.sim.workload import measure_rate
+from kvferry.sim.workload import measure_rate, set_rate
 
 __all__ = ["run"]
 
@@ -63,6 +63,11 @@ def run(config: LiveConfig) -> int:
     base = build_cluster(config, config.prefill, config.decode, store_bytes=0)
     loaded = load_workload(config, 1, config.requests)
     spec, requests = apply_scenario(config.scenario, base, loaded.windows[0])
+    if config.pool:
+        spec = _form_pool(spec)
+    if config.rate:
+        spec = replace(spec, grows_at=spec.grows_at * measure_rate(requests) / config.rate)
+        requests = set_rate(requests, config.rate)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each request takes up to three connections.
     for contender, (measured, lag) in zip(contenders, _measure_all(contenders, spec, requests), strict=True):
@@ -78,12 +83,21 @@ def run(config: LiveConfig) -> int:
         )
         return 0
     workload = f"{len(requests):,} requests at {measure_rate(requests):.1f} per second"
-    print(f"{config.prefill}P{config.decode}D, {DESCRIPTIONS[config.scenario]}: {workload}.")
+    cluster = f"One pool of {spec.num_pooled}" if config.pool else f"{config.prefill}P{config.decode}D"
+    print(f"{cluster}, {DESCRIPTIONS[config.scenario]}: {workload}.")
     print_assumptions(config, spec, objectives, loaded)
     print_table("router", _list_lines(rows))
     lag = max(row.timer_lag_p99 for row in rows)
     print(f"The mock engines run the simulator's hardware model. Their timers were up to {1e3 * lag:.0f} ms late at p99.")
     return 0
+
+
+def _form_pool(spec: ClusterSpec) -> ClusterSpec:
+    """Give all instances the role ``both``."""
+    pool = replace(spec, num_prefills=0, num_decodes=0, num_pooled=len(spec.roles))
+    names = dict(zip(spec.roles, pool.roles, strict=True))
+    slow_nics = tuple((names[name], fraction) for name, fraction in spec.slow_nics)
+    return replace(pool, slow_nics=slow_nics, late_instances=tuple(map(names.__getitem__, spec.late_instances)))
 
 
 def _list_lines(rows: Sequence[_Row]) -> Iterator[tuple[str, list[Summary]]]:

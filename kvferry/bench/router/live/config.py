@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -22,4 +23,11 @@ class LiveConfig(SimOptions):
     requests: int = option(1000, "Number of requests per router.", group="workload", positive=True)
     prefill: int = option(8, "Number of prefill instances.", variable="SIM_PREFILL", group="cluster", positive=True)
     decode: int = option(8, "Number of decode instances.", variable="SIM_DECODE", group="cluster", positive=True)
+    pool: bool = option(False, "All these instances form one pool of role both.", variable="SIM_POOL", group="cluster")
+    rate: float | None = option(None, "Mean requests per second.", group="workload", positive=True, default_text="the scenario's")
     scenario: Scenario = option(Scenario.RACKS, "Scenario of kvferry sim compare.", group="cluster")
+
+    def warnings(self) -> Iterator[str]:
+        yield from SimOptions.warnings(self)
+        if self.pool:
+            yield from self._ignored("with --pool", "vllm_router", "sglang_router")

@@ -35,7 +35,9 @@ class Contender:
 
     def start(self, cluster: MockCluster, run_dir: Path) -> AbstractAsyncContextManager[RouterProcess]:
         """Run the router in front of the cluster. Raises PeerUnavailableError if it does not start."""
-        prefills, decodes = ([cluster.urls[name] for name in pool] for pool in (cluster.spec.prefills, cluster.spec.decodes))
+        roles = cluster.spec.roles
+        prefills = [cluster.urls[name] for name, role in roles.items() if role.prefills]
+        decodes = [cluster.urls[name] for name, role in roles.items() if role.decodes]
         if self.executable:
             command = build_peer_command(self.executable, prefills, decodes, *self.flags)
         else:
@@ -46,6 +48,8 @@ class Contender:
 def list_contenders(config: LiveConfig) -> list[Contender]:
     """Return the routers with their policies. Raises ConfigError if an executable is missing."""
     route = partial(Routing, objectives=build_objectives(config), has_kv_events=False, seed=config.seed)
+    if config.pool:  # The mock engines cannot move streams.
+        return [Contender("kvferry", route("auto", admission=Admission.QUEUE, has_objective=False, has_moves=False), ())]
     contenders = [
         Contender(
             f"kvferry {policy}",

@@ -13,9 +13,10 @@ import numpy as np
 from aiohttp import web
 from pydantic_core import from_json, to_json
 
-from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, build_announcement, encode_tokens, get_health, get_models, listen
+from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, build_announcement, encode_tokens, get_models, listen
 from kvferry.bench.router.live.realtime import RealTime
 from kvferry.bench.router.workload import MODEL
+from kvferry.common.protocol.batch_size import BATCH_SIZE_HEADER
 from kvferry.control import Announce, Empty
 from kvferry.errors import StaleGrantError
 from kvferry.handoff import HandoffReport
@@ -24,7 +25,7 @@ from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Job
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.workload import TOKEN_CHARS
-from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId, Role
+from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId
 
 __all__ = ["MockCluster"]
 
@@ -71,9 +72,7 @@ class MockCluster:
         try:
             async with rpc.connect(directory) as channel:
                 for name, rack in self.spec.assign_racks().items():
-                    node = build_announcement(
-                        name, Role.PREFILL if name in self.spec.prefills else Role.DECODE, self.urls[name], control, rack
-                    )
+                    node = build_announcement(name, self.spec.roles[name], self.urls[name], control, rack)
                     await rpc.call(channel, api.ANNOUNCE, Announce(node, _TTL_SECONDS), _CALL_SECONDS, "the router")
             yield
         finally:
@@ -86,10 +85,13 @@ class MockCluster:
         for path in ("/server_info", "/model_info"):
             application.router.add_get(path, self._get_info)
         application.router.add_post("/tokenize", _post_tokenize)
-        application.router.add_get("/health", get_health)
+        application.router.add_get("/health", self._get_health)
         application.router.add_get("/v1/models", get_models)
         application.router.add_get("/metrics", partial(self._get_metrics, name))
         return application
+
+    async def _get_health(self, _: web.Request) -> web.Response:
+        return web.Response(headers={BATCH_SIZE_HEADER: str(self.spec.engine.max_sequences)})
 
     async def _get_info(self, _: web.Request) -> web.Response:
         return web.json_response({"model_path": MODEL, "served_model_name": MODEL, "is_generation": True})
@@ -97,10 +99,12 @@ class MockCluster:
     async def _get_metrics(self, name: str, _: web.Request) -> web.Response:
         engine = self._cluster.engines[name]
         spec = self.spec.engine
+        with self.clock.synchronize():
+            num_used_tokens = engine.num_used_tokens
         values = {
             "num_requests_running": engine.num_running,
             "num_requests_waiting": len(engine.waiting),
-            "kv_cache_usage_perc": engine.cache.num_used_tokens / spec.kv_tokens,
+            "kv_cache_usage_perc": num_used_tokens / spec.kv_tokens,
             "generation_tokens_total": int(1e3 * time.monotonic()),  # Routers only check that it advances.
         }
         lines = [f'vllm:{key}{{model_name="{MODEL}"}} {value}' for key, value in values.items()]
@@ -136,7 +140,7 @@ class MockCluster:
         transfer_id = str(room or params.get("transfer_id") or secrets.token_hex(12))
         if room or params.get("do_remote_decode") or params.get("do_remote_prefill"):
             handoff = self._handoffs.setdefault(transfer_id, self._cluster.create_handoff(is_bootstrapped=bool(room)))
-            if name in self.spec.prefills:
+            if params.get("do_remote_decode") or name in self.spec.prefills:
                 return await self._prefill(name, request, transfer_id)
             self._receivers[transfer_id] = name
         with self.clock.synchronize():

@@ -1,0 +1,86 @@
+"""``kvferry sim --gpus``: its search, its traffic and its report."""
+
+import json
+from itertools import pairwise
+
+import pytest
+
+from kvferry.cli import main
+from kvferry.sim.arrangements import Arrangement, Kind, find_best
+from kvferry.sim.config import PlanConfig
+from kvferry.sim.inputs import build_cluster
+from kvferry.sim.model.engine import Gap
+from kvferry.sim.model.spec import Request
+from kvferry.sim.results import Objectives, Outcome, summarize
+from kvferry.sim.traffic import load_traffic
+
+
+@pytest.fixture
+def steady(tmp_path):
+    """Flags for evenly spaced prompts that take one second each, and have brief responses."""
+    lines = (json.dumps({"timestamp": n * 1000, "input_length": 4096, "output_length": 8}) for n in range(60))
+    (tmp_path / "trace").write_text("\n".join(lines))
+    return f"--trace={tmp_path}/trace --prefill-rate=4096 --ttft-objective=1.3s --nic-gbits=400 --requests=120".split()
+
+
+@pytest.mark.parametrize("guess", [0.5, 12, 100])
+def test_search_finds_the_best_split_and_its_rate_from_any_guess(guess):
+    def sustains(split, rate):
+        return rate <= min(split.num_prefills, 3 * (16 - split.num_prefills)) * (1 if split.has_objective else 0.9)
+
+    first = Arrangement(kind=Kind.SPLIT, num_instances=16, max_batched_tokens=8192, num_prefills=8)
+    best, rate = find_best(first, sustains, guess)
+    assert (best.num_prefills, best.has_objective) == (12, True)
+    assert 12 / 1.02 < rate <= 12
+
+
+def test_search_tunes_the_chunk_size_even_if_the_first_one_sustains_nothing():
+    first = Arrangement(kind=Kind.AGGREGATED, num_instances=4, max_batched_tokens=8192)
+    best, rate = find_best(first, lambda each, rate: each.max_batched_tokens == 384 and rate < 3, 1)
+    assert (best.max_batched_tokens, rate) == (384, pytest.approx(3, rel=0.02))
+    assert find_best(first, lambda *_: False, 1)[1] == 0
+
+
+@pytest.mark.slow
+def test_report_has_the_rates_that_the_prefill_time_allows(steady, capsys):
+    assert main(["sim", "--gpus=18", *steady, "--requests=300", "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    results = {each["arrangement"]["kind"]: each for each in report["arrangements"]}
+    assert results["split"]["arrangement"]["num_prefills"] == 3
+    assert 2.9 < results["split"]["rate"] < 4
+    assert 2.2 < results["pool"]["rate"] < 4  # It starts with two and two, and this run is brief.
+    assert results["aggregated"]["rate"] < 4.2
+    assert report["best"]["rate"] * 1.05 >= max(each["rate"] for each in results.values())
+    assert report["assumptions"]["settings"]["cluster"]["store_bytes"]["value"] == 256 << 30
+    assert "2 of the GPUs stay unused" in report["warnings"][0]
+
+
+def test_one_instance_can_only_serve_alone(steady, capsys):
+    assert main(["sim", "--gpus=4", *steady]) == 0
+    assert "Deploy the instances without disaggregation" in capsys.readouterr().out
+
+
+def test_too_few_gpus_and_unreachable_objectives_are_explained(steady, capsys):
+    assert main(["sim", "--gpus=3", *steady]) == 2
+    assert "--gpus 3 is too few" in capsys.readouterr().err
+    assert main(["sim", "--gpus=4", *steady, "--tpot-objective=1ms"]) == 1
+    assert "No arrangement reaches" in capsys.readouterr().out
+
+
+def test_shifting_traffic_alternates_two_mixes_that_load_the_instances_equally():
+    config = PlanConfig(gpus=8, shift=100, user_tokens=16_000, output_tokens=32, turns=1)
+    traffic = load_traffic(config, build_cluster(config, 2, 0, 0), 2)
+    requests = traffic.pace(1.5)
+    assert len(requests) == pytest.approx(600, abs=3)
+    assert all(one.seconds <= other.seconds and one.number < other.number for one, other in pairwise(requests))
+    phases = [[each for each in requests if start < each.seconds < start + 100] for start in range(0, 400, 100)]
+    outputs = [sum(each.num_output_tokens for each in phase) / len(phase) for phase in phases]
+    assert max(outputs[::2]) < 50 < 2000 < min(outputs[1::2])
+    assert len(phases[0]) * traffic.costs[0].total == pytest.approx(len(phases[1]) * traffic.costs[1].total, rel=0.05)
+
+
+@pytest.mark.parametrize(("num_stalled", "expected"), [(9, 0.02), (11, 0.6)])
+def test_gap_percentile_counts_each_token(num_stalled, expected):
+    outcome = Outcome(Request(0, 1.0, 10, 10), 0.1, 1.0, 0, is_local=True)
+    gaps = [Gap(0.5, 9.0, 1000), Gap(2.0, 0.02, 1000 - num_stalled), Gap(3.0, 0.6, num_stalled)]
+    assert summarize([outcome], Objectives(1, 100, 1), gaps).gap_p99 == expected
