@@ -55,6 +55,8 @@ async def fake_pool(
         for name, seconds in _SECONDS.items():
             patch.setattr(f"kvferry.router.{name}_SECONDS", seconds)
         patch.setattr("kvferry.router.admin.features.FeatureTracker._start_polls", lambda *_: None)  # Tests set the result.
+        # The fakes prefill in no time, so a router would find no prompt worth a hand-off.
+        patch.setattr("kvferry.router.scheduling.duties.preferences._is_served_in_one_place", lambda *_: False)
         urls = [await stack.enter_async_context(listening(each)) for each in servers]
         pool = FakePool(sorted(servers, key=lambda each: each.url), [])
         for server, attributes in zip(pool.servers, changes, strict=False):
