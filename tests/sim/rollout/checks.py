@@ -49,8 +49,9 @@ def check_duty_move(world, connection):
     if not (owners and "move" in connection.headers.get("x-kvferry-features", "")):
         return
     source = owners[-1].instance
-    # A router may take a new instance for the one that was leaving from the same URL.
-    if source.is_leaving or not source.name.endswith("-0"):
+    # A drain also moves a failover that has no output yet. And a router may take a replacement for the instance that was leaving.
+    holders = [each.instance for each in history.attempts if each.opened_at >= owners[-1].opened_at]
+    if any(each.is_leaving or not each.name.endswith("-0") for each in holders):
         return
     attempt.is_for_duty = True
     previous = history.attempts[-1]
