@@ -67,7 +67,7 @@ def build_config(model, port, directory):
     return config | {"http_options": {"host": "127.0.0.1", "port": port}}
 
 
-def start_cluster(servers):
+def start_cluster(servers, *flags, **variables):
     """Start a Ray head. Return the URL of its metrics, and the environment of its clients."""
     address = f"127.0.0.1:{next(ports)}"
     metrics = next(ports)
@@ -75,11 +75,12 @@ def start_cluster(servers):
     command = [
         *(RAY_PYTHON, "-m", "ray.scripts.scripts", "start", "--head", "--block", "--disable-usage-stats", "--num-cpus=8"),
         *("--node-ip-address=127.0.0.1", f"--port={address.partition(':')[2]}", f"--metrics-export-port={metrics}"),
-        *("--include-dashboard=false", f"--object-store-memory={100 << 20}", f"--temp-dir={scratch}"),
+        *("--include-dashboard=false", f"--object-store-memory={100 << 20}", f"--temp-dir={scratch}", *flags),
     ]
+    environment = RAY_ENVIRONMENT | variables
     # Without this file, Ray asks cloud metadata servers where it runs, even if usage statistics are off.
     Path(scratch, "ray_bootstrap_config.yaml").write_text("{}")
-    head = servers.start("head", command, metrics, RAY_ENVIRONMENT | {"HOME": scratch, "PYTHONUNBUFFERED": "1"})
+    head = servers.start("head", command, metrics, environment | {"HOME": scratch, "PYTHONUNBUFFERED": "1"})
 
     def has_started():
         if head.process.poll() is not None:  # On a busy machine, Ray can miss its own fixed limit of 30 s.
@@ -89,7 +90,7 @@ def start_cluster(servers):
         return "Ray runtime started" in head.log.read_text()
 
     wait_until(has_started, "Ray has started", 300)
-    return f"{head.url}/metrics", RAY_ENVIRONMENT | {"RAY_ADDRESS": address}
+    return f"{head.url}/metrics", environment | {"RAY_ADDRESS": address}
 
 
 def test_colocated_replicas_hand_off_through_their_own_sidecars(tmp_path, model, expected):
