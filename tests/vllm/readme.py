@@ -22,7 +22,7 @@ def read_router_flags(directory):
 def read_handoff_recipe(directory, role, **options):
     """Return the first ``--kv-transfer-config``, with further ``options`` for its sidecar."""
     [text], _ = _read_arguments("vllm serve MODEL --kv-transfer-config", directory)
-    config = json.loads(text.replace("kv_producer", role))
+    config = json.loads(text.replace("kv_both", role))
     config["kv_connector_extra_config"]["sidecar"] |= options
     return config
 
