@@ -169,6 +169,8 @@ def _add_pool(plan, rng):
         successor = rng.choice([*slots.values()])[1]
         events.append(Event(at, action, subject, rng.choice((3, 8, 30)), successor, (trigger, rng.choice((0, 0, 1)))))
     requests = (*plan.requests, *_draw_shifting_mix(plan.requests, rng))
+    if rng.random() < 0.4:  # The source of a move turns out to have no KV to hand off.
+        events.append(Event(0.0, "lose_sidecar", "source", 0.5, Settings(), ("query", rng.choice((0, 1)))))
     return replace(plan, slots=slots, requests=requests, events=tuple(events), step_seconds=0.15)
 
 
