@@ -4,7 +4,16 @@ import { formatDuration } from "../../lib/format";
 import { TTFT_STAGES } from "../../lib/stages";
 
 const { queue, lookup, prefill, transfer, decode, retry } = TTFT_STAGES;
-const COLORS: Record<string, string> = { queue, lookup, restore: "category-5", prefill, transfer, decode, failover: retry };
+const COLORS: Record<string, string> = {
+  queue,
+  lookup,
+  restore: "category-5",
+  prefill,
+  transfer,
+  decode,
+  move: transfer,
+  failover: retry,
+};
 export const STAGE_LEGEND = Object.entries(COLORS).map(([label, color]) => ({ label, color }));
 
 const getSeconds = (stage: RequestStage): number => stage.endSeconds - stage.startSeconds;
