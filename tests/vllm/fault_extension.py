@@ -10,8 +10,8 @@ class FaultExtension(TrainerExtension):
     def get_pid(self):
         return os.getpid()
 
-    def set_faults(self, step_seconds=0, fatal_length=0):
-        """Add ``step_seconds`` to each step that computes tokens, and raise on a prompt of ``fatal_length`` tokens."""
+    def set_faults(self, step_seconds=0, token_seconds=0, fatal_length=0):
+        """Slow each step by ``step_seconds`` plus ``token_seconds`` per token, and raise on a prompt of ``fatal_length``."""
         runner = self.model_runner
         execute = vars(self).setdefault("_execute_without_faults", runner.execute_model)
 
@@ -20,7 +20,7 @@ class FaultExtension(TrainerExtension):
                 time.sleep(1)  # Under concurrent dispatch, the decode instance receives the request meanwhile.
                 raise RuntimeError("injected crash")
             if step.total_num_scheduled_tokens:
-                time.sleep(float(step_seconds))
+                time.sleep(float(step_seconds) + float(token_seconds) * step.total_num_scheduled_tokens)
             return execute(step, *args, **kwargs)
 
         runner.execute_model = execute_model
