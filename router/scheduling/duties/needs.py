@@ -36,6 +36,7 @@ _RECENT_SECONDS = 12.0
 _MIN_RECENT_REQUESTS = 48
 _MAX_SLOWDOWN = 3.0
 _MIN_SHIFT = 0.3
+_SETTLING_FADES = 2
 _LOAD_SECONDS = 8.0
 _STALL_FADE_SECONDS = 3.0
 _MAX_STALLED_FRACTION = 0.7
@@ -164,6 +165,7 @@ class Needs:
     _recent: Split = field(default_factory=Split)
     _num_requests: int = 0
     _rate: float = 0.0
+    _settling_seconds: float = 0.0
 
     def update(self, records: Sequence[Record], profile: Profile, objective: float, seconds: float) -> None:
         """Take a sample, ``seconds`` after the previous one."""
@@ -199,11 +201,12 @@ class Needs:
         self._num_requests = profile.num_requests
         if not self.is_known and self._has_warmed_up(profile):
             self.is_known = True
-            self.mean = replace(self._recent)
+            self.mean = replace(self.load)
+            self._recent = replace(self.load)
 
     def _has_warmed_up(self, profile: Profile) -> bool:
         """Return whether streams have had time to accumulate. Until then, decode seems to need too little."""
-        lifetime = profile.step.coefficients[0] * profile.output_tokens.value
+        lifetime = profile.step.coefficients[0] * 2 * profile.grown_tokens.value  # That of a typical running stream.
         min_seconds = max(_MIN_WARMUP_SECONDS, min(_WARMUP_LIFETIMES * lifetime, _MEAN_SECONDS / 2))
         return len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= min_seconds
 
@@ -215,6 +218,9 @@ class Needs:
         fraction = self.mean.decode_fraction
         min_shift = max(_MIN_SHIFT * min(fraction, 1 - fraction), 1 / num_instances)
         if abs(self._recent.decode_fraction - fraction) > min_shift:
+            self._settling_seconds = _SETTLING_FADES * slowdown * _RECENT_SECONDS
+        if self._settling_seconds > 0:  # The recent needs still have some of the earlier mix.
+            self._settling_seconds -= sample.seconds
             self.mean = replace(self._recent)
 
     def _measure_sizes(self, decodes: Sequence[Record]) -> tuple[float, float]:

@@ -23,9 +23,16 @@ _MARGIN_INSTANCES = 0.15
 _MARGIN_FRACTION = 0.02
 # Streams that fill their instances get more at once and for this long, as far as prefill can spare them.
 _SURGE_SECONDS = 60.0
+# A surge ends early once the streams need this part of it.
+_SURGE_END = 0.5
+# Streams that need this multiple of their instances do not wait for the mean of prefill's need to fade.
+_URGENT_OVERLOAD = 1.45
 # A surge may use part of the margin in decode's need, and may leave prefill short of this part of an instance.
 _SURGE_TOLERANCE = 0.95
 _MAX_PREFILL_SHORTFALL = 0.35
+# Until the lengths of responses are known, decode keeps this part of the pool, and this multiple of its need.
+_MIN_INITIAL_FRACTION = 1 / 3
+_INITIAL_RESERVE = 2.0
 # After this time, the other routers have made the same change, or will not.
 _AGREEMENT_SECONDS = 3.0
 _ROUNDING = 1e-6
@@ -44,6 +51,7 @@ class Roster:
         self._changed_at = -math.inf
         self._surge = 0.0
         self._surge_at = -math.inf
+        self._is_surging = False
         self._was_known = False
 
     def assign(self, records: Sequence[Record], needs: Needs, now: float) -> dict[Record, Role]:
@@ -57,27 +65,41 @@ class Roster:
             return min(bisect_left(totals, max(size - _ROUNDING, _ROUNDING)), len(flexible))
 
         number = count(self._decoding_fraction * len(records))
-        surge = self._follow_surge(needs, len(records), now)
-        share = _find_share(needs.mean, len(records))
-        margin = _MARGIN_INSTANCES + _MARGIN_FRACTION * share if self._was_known else 0.0
-        self._was_known = needs.is_known
-        min_size = share - margin if needs.is_known else 0.0
-        max_number = count(max(share + margin, surge + margin)) if needs.is_known else len(flexible)
-        chosen = max(count(max(min_size, surge)), min(number, max_number))
-        reason = _explain_surge(needs) if surge > min_size else _explain_share(needs.mean)
-        if needs.is_known and chosen == number < max_number and self._is_used_by_others(flexible[number]):
-            chosen += 1
+        min_number, max_number = map(count, self._find_range(needs, len(records)))
+        steady = max(min_number, min(number, max_number))
+        reason = _explain_share(needs.mean if needs.is_known else needs.load)
+        may_follow = needs.is_known and steady == number < max_number and not self._is_surging
+        if may_follow and self._is_used_by_others(flexible[number]):
+            steady += 1
             reason = "Another router sends it streams."
-        if chosen != number:
-            self._decoding_fraction = totals[chosen] / len(records)
+        surging = count(self._follow_surge(needs, totals[steady], len(records), now))
+        is_surging = surging > steady
+        if steady != number:
+            self._decoding_fraction = totals[steady] / len(records)
+        if steady != number or is_surging or self._is_surging:
             self._changed_at = now
-            self.reason = reason
-        return {each: Role.DECODE if index < chosen else Role.PREFILL for index, each in enumerate(flexible)}
+            self.reason = _explain_surge(needs) if is_surging else reason
+        self._is_surging = is_surging
+        num_decoding = max(steady, surging)
+        return {each: Role.DECODE if index < num_decoding else Role.PREFILL for index, each in enumerate(flexible)}
 
-    def _follow_surge(self, needs: Needs, num_instances: int, now: float) -> float:
+    def _find_range(self, needs: Needs, num_instances: int) -> tuple[float, float]:
+        """Return the sizes between which the mix of the load gives no reason for a change."""
+        if not needs.is_known:
+            return 0.0, _find_max_initial_size(needs, num_instances)
+        share = _find_share(needs.mean, num_instances)
+        margin = _MARGIN_INSTANCES + _MARGIN_FRACTION * share if self._was_known else 0.0
+        self._was_known = True
+        return share - margin, share + margin
+
+    def _follow_surge(self, needs: Needs, size: float, num_instances: int, now: float) -> float:
         """Return the size that the running streams have recently needed, as far as prefill could spare it."""
-        surge = min(_SURGE_TOLERANCE * needs.current.num_instances, _find_spare_size(needs.mean, num_instances))
-        if surge >= self._surge or now - self._surge_at > _SURGE_SECONDS:
+        required = needs.current.num_instances
+        is_urgent = required > _URGENT_OVERLOAD * size
+        num_prefills = needs.load.prefill if is_urgent else max(needs.load.prefill, needs.mean.prefill)
+        surge = min(_SURGE_TOLERANCE * required, _find_spare_size(num_prefills, needs.mean, num_instances))
+        has_ended = required < _SURGE_END * self._surge or now - self._surge_at > _SURGE_SECONDS
+        if surge >= self._surge or has_ended:
             self._surge = surge
             self._surge_at = now
         return self._surge
@@ -93,13 +115,19 @@ def _find_share(mean: Split, num_instances: int) -> float:
     return (num_instances - 1) * mean.decode_fraction
 
 
-def _find_spare_size(mean: Split, num_instances: int) -> float:
-    """Return a size which, rounded up, leaves prefill enough instances.
+def _find_max_initial_size(needs: Needs, num_instances: int) -> float:
+    """Return the size that may decode before the lengths of responses are known. It gives way only to an overload of prefill."""
+    min_size = max(_MIN_INITIAL_FRACTION * num_instances, _INITIAL_RESERVE * needs.current.num_instances)
+    return max(min_size, num_instances - needs.load.prefill)
+
+
+def _find_spare_size(num_busy: float, mean: Split, num_instances: int) -> float:
+    """Return a size which, rounded up, leaves enough instances for prefills that keep ``num_busy`` of them busy.
 
     Short queues take spare instances in proportion to the square root of the need. Fewer suffice if most instances decode,
     because long responses tolerate some prefills among their steps.
     """
-    num_prefills = mean.prefill + math.sqrt(mean.prefill) * (1 - mean.decode_fraction)
+    num_prefills = num_busy + math.sqrt(num_busy) * (1 - mean.decode_fraction)
     return num_instances - num_prefills + _MAX_PREFILL_SHORTFALL - 1
 
 

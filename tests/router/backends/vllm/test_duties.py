@@ -90,7 +90,8 @@ async def test_instances_without_a_connector_serve_whole_requests_until_they_hav
 
         for server in pool.servers:
             server.keeps_kv = True
-        await pool.wait_for_duties("ddp")
+        await eventually(lambda: not any(pool.get_record(each).is_isolated for each in pool.servers), "all have recovered", 30)
+        assert pool.read_duties() == "ddp"
         assert (await router.ask()).json()["text"] == ANSWER
         assert sum(each.fetched for each in pool.servers) == 1
 
