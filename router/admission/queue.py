@@ -123,6 +123,8 @@ class TenantQueue:
             for each in self._flows.values():  # A tenant that has been passed over does not save up its turns.
                 each.served = max(each.served, flow.served)
             flow.served += entry.cost / flow.weight
+            # If it stayed ahead of a lone flood, even slightly, every other tenant would wait for one more of its requests.
+            self._virtual_time = min(self._virtual_time, max(each.served for each in self._flows.values()))
             self._idle = {tenant: served for tenant, served in self._idle.items() if served > self._virtual_time}
         if flow.entries[-1] is entry:  # A flood sheds its last request, which a search would reach last.
             flow.entries.pop()

@@ -119,3 +119,13 @@ def test_tenant_that_sent_a_large_prompt_waits_until_other_tenants_have_had_an_e
     entry = add(queue, "large", 950)
     assert queue.list_next(20).index(entry) == 8
     assert queue.predict_seconds_ahead(entry) == pytest.approx(0.75)
+
+
+def test_light_tenant_goes_before_a_flood_on_every_visit():
+    queue = TenantQueue({})
+    for _ in range(20):
+        add(queue, "batch", 50_000)
+    for _ in range(5):
+        assert [serve(queue).tenant for _ in range(2)] == ["batch", "batch"]
+        chat = add(queue, "chat", 400)
+        assert serve(queue) is chat
