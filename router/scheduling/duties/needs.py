@@ -66,7 +66,7 @@ class DecodeNeed(NamedTuple):
 def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
     backlog = record.backlog
     # Brief responses do not all overlap, however many of their prompts are queued.
-    lifetime = profile.step.coefficients[0] * profile.output_tokens.value
+    lifetime = profile.fixed_step_seconds * profile.output_tokens.value
     discount = _QUEUE_SECONDS / (lifetime + _QUEUE_SECONDS)
     num_streams = backlog.num_decodes - discount * backlog.num_awaiting_prefill
     num_prompt_tokens = backlog.decode_tokens - discount * backlog.awaiting_tokens
@@ -169,7 +169,7 @@ class Needs:
 
     def update(self, records: Sequence[Record], profile: Profile, objective: float, seconds: float) -> None:
         """Take a sample, ``seconds`` after the previous one."""
-        fixed_seconds = profile.step.coefficients[0]
+        fixed_seconds = profile.fixed_step_seconds
         flow = _Flow()
         prefill_seconds = 0.0
         separable_seconds = 0.0
@@ -189,7 +189,7 @@ class Needs:
                 counters.stalled_fraction = _smooth(before.stalled_fraction, own_seconds / seconds, seconds, _STALL_FADE_SECONDS)
             occupancy = measure_occupancy(record, profile)
             if occupancy.num_streams > 0:
-                step_seconds = profile.step.predict(1.0, occupancy.num_streams, occupancy.num_prompt_tokens)
+                step_seconds = max(fixed_seconds, profile.step.predict(1.0, occupancy.num_streams, occupancy.num_prompt_tokens))
                 flow.add(occupancy, step_seconds, fixed_seconds, 1 - min(counters.stalled_fraction, _MAX_STALLED_FRACTION))
         capacity = self._measure_sizes([each for each in records if each.instance.role.decodes])
         self.current = _count_decoders(flow, capacity, fixed_seconds, objective)
@@ -197,7 +197,7 @@ class Needs:
         sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
         self.load.add(sample, _LOAD_SECONDS)
         if flow.num_tokens or prefill_seconds:
-            self._add_sample(sample, profile.num_requests - self._num_requests, len(records))
+            self._add_sample(sample, max(0, profile.num_requests - self._num_requests), len(records))
         self._num_requests = profile.num_requests
         if not self.is_known and self._has_warmed_up(profile):
             self.is_known = True
@@ -206,7 +206,7 @@ class Needs:
 
     def _has_warmed_up(self, profile: Profile) -> bool:
         """Return whether streams have had time to accumulate. Until then, decode seems to need too little."""
-        lifetime = profile.step.coefficients[0] * 2 * profile.grown_tokens.value  # That of a typical running stream.
+        lifetime = profile.fixed_step_seconds * 2 * profile.grown_tokens.value  # That of a typical running stream.
         min_seconds = max(_MIN_WARMUP_SECONDS, min(_WARMUP_LIFETIMES * lifetime, _MEAN_SECONDS / 2))
         return len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= min_seconds
 

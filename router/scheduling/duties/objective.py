@@ -27,7 +27,7 @@ class DerivedObjective:
         if len(profile.tpots) >= _MIN_STREAMS:
             relaxed = self._fast_tpot * (1 + seconds / _FORGETTING_SECONDS)
             self._fast_tpot = min(relaxed, profile.tpots.get_quantile(_FAST_QUANTILE) or math.inf)
-        step_seconds = profile.step.predict(1.0, 1.0, 0.0)
+        step_seconds = max(profile.fixed_step_seconds, profile.step.predict(1.0, 1.0, 0.0))
         if self._fast_tpot < math.inf:
             step_seconds = max(_MIN_FAST_FRACTION * self._fast_tpot, min(step_seconds, self._fast_tpot))
         return _MAX_SLOWDOWN * step_seconds

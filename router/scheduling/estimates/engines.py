@@ -18,6 +18,8 @@ _PREFILLS_PER_SAMPLE = 6
 _SLOWDOWN_SECONDS = 60.0
 _SLOWDOWN_GAIN = 0.1
 _BRIEF_STEPS = 2.5
+_MIN_FIXED_FRACTION = 0.25
+_MIN_STEP_SECONDS = 1e-4
 
 
 def prefill_features(num_tokens: float, num_uncached: float) -> tuple[float, float, float]:
@@ -61,9 +63,15 @@ class Profile:
         self.min_prefill_latency = math.inf
 
     @property
+    def fixed_step_seconds(self) -> float:
+        """The part of a step that does not depend on its batch. It is positive, although the fit may find no such part."""
+        fast_tpot = self.tpots.get_quantile(0.0) if self.tpots else 0.0
+        return max(self.step.coefficients[0], _MIN_FIXED_FRACTION * fast_tpot, _MIN_STEP_SECONDS)
+
+    @property
     def brief_prefill_seconds(self) -> float:
         """The longest prefill that gains nothing from a hand-off, which itself takes one more step."""
-        return _BRIEF_STEPS * self.step.coefficients[0]
+        return _BRIEF_STEPS * self.fixed_step_seconds
 
 
 @dataclass(slots=True)
