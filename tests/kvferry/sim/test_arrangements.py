@@ -41,7 +41,7 @@ def test_search_tunes_the_chunk_size_even_if_the_first_one_sustains_nothing():
     assert find_best(first, lambda *_: False, 1)[1] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_report_has_the_rates_that_the_prefill_time_allows(steady, capsys):
     assert main(["sim", "--gpus=18", *steady, "--requests=300", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)

@@ -18,7 +18,7 @@ def simulate(*arguments):
     return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("first", [0, 100])
+@pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.extended)])
 def test_rollout_invariants_hold_in_random_scenarios(first):
     done = simulate(f"--first={first}", "--seeds=100")
     assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
@@ -50,6 +50,7 @@ def test_rollout_simulation_finds_an_injected_bug(name):
     assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
 
 
+@pytest.mark.extended
 def test_rollout_simulation_replays_a_seed_exactly():
     trace = simulate("--seed=4").stdout
     assert "gets resume" in trace
