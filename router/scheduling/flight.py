@@ -247,8 +247,13 @@ class Flight:
         self.decode.backlog.awaiting_tokens -= self.num_tokens
         if self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds -= self.prediction.plan.compute
-        self.prefill.backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=Progress.PREFILL_DONE in self.times)
-        self.prefill.backlog.learn(self._profile.prefill, features, now)
+        backlog = self.prefill.backlog
+        is_complete = Progress.PREFILL_DONE in self.times
+        backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=is_complete)
+        if backlog.num_prefills and not is_complete:
+            backlog.spoil_sample()
+        else:
+            backlog.learn(self._profile.prefill, features, now)
         if self._fetch:
             self._network.close(self._fetch)
 

@@ -193,6 +193,11 @@ class Backlog:
         if not self.num_prefills:  # Otherwise it is busy until the last one ends, whatever was predicted.
             self.activity.update(self.busy_until, now)
 
+    def spoil_sample(self) -> None:
+        """Report that one of several prefills was aborted. Another may be half done, so no sample can start until one ends."""
+        self._sample = None
+        self._sample_size += 1
+
     def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
         """Train ``fit`` with the prefill that was just removed. Pass None if its time does not reflect the engine's speed."""
         total = self._sample
