@@ -203,7 +203,8 @@ def test_moved_job_continues_on_its_target_and_leaves_nothing_behind():
     cluster.env.run(cluster.env.now + 0.1)
     assert cluster.env.run(cluster.env.process(cluster.move(job, "decode-1")))
     cluster.env.run(job.finished)
-    source, target = cluster.engines["decode-0"], cluster.engines["decode-1"]
+    source = cluster.engines["decode-0"]
+    target = cluster.engines["decode-1"]
     assert [sum(gap.num_tokens for gap in each.gaps) for each in (source, target)] == [10, 39]
     assert max(gap.seconds for gap in target.gaps) == pytest.approx(211 / 2000 + 0.011, abs=0.002)
     assert not any(each.cache.num_used_tokens or each.num_running for each in (source, target))
