@@ -33,15 +33,28 @@ class Need:
         name: ``module:Class.attribute``. The last attribute may also be a declared field, or be assigned to ``self`` in the code
             of the class or of a base. The suffix ``(a, b)`` requires named parameters, and ``x | y`` lists alternatives.
         purpose: What kvferry uses it for, as the user reads it in the error.
+        since: The first minor version, such as "0.36", that is known to have it. kvferry probes for the name, and takes its
+            absence from an earlier release as normal. In a later one, the name has changed, and the probe would mislead.
+        is_optional: kvferry probes for the name, and stays correct in any release that lacks it.
     """
 
     name: str
     purpose: str
+    since: str = ""
+    is_optional: bool = False
+
+    def is_required(self, installed: str) -> bool:
+        """Return whether the release ``installed`` must have the name. An unknown release counts as an early one."""
+        return not self.is_optional and (_parse_minor(installed) or (0, 0)) >= (_parse_minor(self.since) or (0, 0))
 
 
-def find_missing(needs: Iterable[Need]) -> list[Need]:
-    """Import the modules of ``needs``, and return those that the engine lacks. Raises ValueError for a malformed name."""
-    return [need for need in needs if not any(_exists(name.strip()) for name in need.name.split("|"))]
+def find_missing(needs: Iterable[Need], installed: str = "") -> list[Need]:
+    """Import the modules of ``needs``, and return those that the engine's release ``installed`` must have but lacks.
+
+    Raises ValueError for a malformed name.
+    """
+    required = [need for need in needs if need.is_required(installed)]
+    return [need for need in required if not any(_exists(name.strip()) for name in need.name.split("|"))]
 
 
 def check_engine(engine: str, installed: str, tested: Sequence[str], needs: Iterable[Need]) -> None:
@@ -57,7 +70,7 @@ def check_engine(engine: str, installed: str, tested: Sequence[str], needs: Iter
         raise ConfigError(
             f"{summary}, not {installed}", hint=f"Upgrade {engine}, or set KVFERRY_ALLOW_UNTESTED_ENGINE=1 to try this version."
         )
-    if missing := find_missing(needs):
+    if missing := find_missing(needs, installed):
         raise ConfigError(
             f"kvferry cannot run in {engine} {installed}",
             why="it lacks " + "; ".join(f"{need.name} ({need.purpose})" for need in missing),

@@ -1,7 +1,10 @@
-"""Tells the routers which of an engine's optional features are off, and why.
+"""Starts an engine adapter's features, and tells the routers which are off, and why.
 
-Start with :func:`report_off`, which any thread of any of the engine's processes may call. ``journal`` shares the reports between
-those processes, and ``route`` serves them to routers.
+Start with ``declarations``, which has the objects that describe a core and its features. ``selection`` parses the setting that
+chooses among them, and ``feature_set`` checks and starts them in a process.
+
+Any thread of any of the engine's processes may call :func:`report_off`. ``journal`` shares the reports between those processes,
+and ``route`` serves them to routers.
 """
 
 from __future__ import annotations

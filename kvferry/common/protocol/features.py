@@ -44,6 +44,8 @@ class OptionalFeature(StrEnum):
     """The engine can use KV that it has not computed itself, from a hand-off or the store."""
     WEIGHT_IDENTITY = "weight_identity"
     """The engine can identify the weights that it runs. Otherwise it shares no KV."""
+    WEIGHT_UPDATES = "weight_updates"
+    """kvferry follows changes of the engine's weights and adapters. Otherwise it requires that they cannot change."""
     PINNED_MEMORY = "pinned_memory"
     LOAD_RESERVE = "load_reserve"
     """vLLM keeps enough blocks free for the requests that have loaded their KV to run."""

@@ -1,0 +1,121 @@
+"""Checks an engine against an adapter's declarations, starts the features that fit, and reports the others."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+from collections.abc import Callable
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+from typing import Any
+
+from kvferry.common.protocol.features import FeatureOff, OptionalFeature
+from kvferry.workers.engine_check import Need, check_engine, find_missing
+from kvferry.workers.features import report_off
+from kvferry.workers.features.declarations import EngineAdapter, Feature, FeatureUnavailableError, Part, list_needs
+from kvferry.workers.features.selection import VARIABLE, select_features
+
+
+class FeatureSet:
+    """The features of one process. A feature that is off in one place stays off in those that start later.
+
+    ``setting`` chooses the features, and defaults to ``KVFERRY_FEATURES``. Raises ConfigError if it is invalid.
+    """
+
+    def __init__(self, adapter: EngineAdapter, setting: str | None = None) -> None:
+        self._adapter = adapter
+        self._features = {feature.name: feature for feature in adapter.features}
+        self._chosen = select_features(adapter, os.environ.get(VARIABLE, "") if setting is None else setting)
+        self._off: dict[OptionalFeature, FeatureOff] = {}
+        self._started: dict[OptionalFeature, Any] = {}
+        self._hooks: list[object] = []
+
+    def start(self, place: str, context: object) -> None:
+        """Check and start the parts for ``place``, first the core's and then each feature's.
+
+        Raises ConfigError if the engine lacks a name of the core, or a guard refuses. An unexpected error of a part is raised
+        too, because the engine may be left half patched.
+        """
+        check_core(self._adapter, place)
+        for core_part in self._adapter.core:
+            if core_part.place == place:
+                self._start_part(core_part, context)
+        for feature in self._adapter.features:
+            if part := feature.find_part(place):
+                self._start_feature(feature, part, context)
+
+    def find_obstacle(self, name: OptionalFeature, place: str) -> FeatureOff | None:
+        """Return why a feature cannot start in ``place``, or None if it can. This starts and reports nothing."""
+        if name in self._off:
+            return self._off[name]
+        if name not in self._chosen:
+            return FeatureOff(name, "the choice of features leaves it out", expected=True)
+        feature = self._features[name]
+        for required in feature.requires:
+            if obstacle := self.find_obstacle(required, place):
+                return FeatureOff(name, f"it requires {required}, which is off because {obstacle.reason}", obstacle.expected)
+        needs = [*feature.needs, *list_needs(part for part in feature.parts if part.place == place)]
+        if missing := _find_missing(self._adapter, needs):
+            return FeatureOff(name, f"this release of the engine lacks {missing[0].name}")
+        return None
+
+    def is_on(self, name: OptionalFeature) -> bool:
+        """Return whether a feature has started in this process."""
+        return name in self._started and name not in self._off
+
+    def get_hooks(self, name: OptionalFeature) -> Any:
+        """Return what a feature's latest ``start`` has returned, for a feature that builds on it, or None if it is off."""
+        return self._started[name] if self.is_on(name) else None
+
+    def list_handlers(self, event: str) -> tuple[Callable[..., Any], ...]:
+        """Return the method called ``event`` of each started part that has one, in order. A hot path keeps the result."""
+        return tuple(getattr(hooks, event) for hooks in self._hooks if hasattr(hooks, event))
+
+    def _start_feature(self, feature: Feature, part: Part, context: object) -> None:
+        off = self.find_obstacle(feature.name, part.place)
+        if off is None:
+            try:
+                self._started[feature.name] = self._start_part(part, context)
+            except FeatureUnavailableError as error:
+                off = FeatureOff(feature.name, str(error), error.is_expected)
+            else:
+                return
+        self._off[feature.name] = off
+        report_off(feature.name, off.reason, is_expected=off.expected)
+        if part.guard is not None:
+            _resolve(part.guard)(context, off.reason)
+
+    def _start_part(self, part: Part, context: object) -> object:
+        hooks = None if part.start is None else _resolve(part.start)(context)
+        if hooks is not None:
+            self._hooks.append(hooks)
+        return hooks
+
+
+def check_core(adapter: EngineAdapter, place: str, *, checks_version: bool = False) -> None:
+    """Raise ConfigError, which names what is missing, unless the engine has all that the core uses in ``place``.
+
+    With ``checks_version``, also refuse a release that is too old, and warn about another untested one.
+    """
+    needs = list_needs(part for part in adapter.core if part.place == place)
+    installed = find_version(adapter.package)
+    if installed is not None and (checks_version or find_missing(needs, installed)):
+        check_engine(adapter.engine, installed, adapter.tested, needs)
+
+
+@cache
+def find_version(package: str) -> str | None:
+    """Return an engine's version, or None if it is only on the Python path and not installed. Its core is then not checked."""
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None
+
+
+def _find_missing(adapter: EngineAdapter, needs: list[Need]) -> list[Need]:
+    return find_missing(needs, find_version(adapter.package) or "")
+
+
+def _resolve(function: Callable[..., object] | str) -> Callable[..., object]:
+    resolved: Callable[..., object] = pkgutil.resolve_name(function) if isinstance(function, str) else function
+    return resolved
