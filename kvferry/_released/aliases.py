@@ -185,7 +185,8 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.router.backends.vllm.tokenizing": "kvferry.router.backends.proxy.prefixes.tokenizing",
     "kvferry.router.blame": "kvferry.router.fleet.blame",
     "kvferry.router.cluster": "kvferry.router.fleet.cluster",
-    "kvferry.router.dispatch": "kvferry.router.request.dispatch",
+    "kvferry.router.dispatch": "kvferry.router.request.run",
+    "kvferry.router.request.dispatch": "kvferry.router.request.run",
     "kvferry.router.engine_cache": "kvferry.router.fleet.engine_cache",
     "kvferry.router.evidence": "kvferry.router.request.evidence",
     "kvferry.router.failover": "kvferry.router.request.failover",
@@ -721,6 +722,31 @@ RENAMED_MEMBERS: dict[str, _Members] = {
     "kvferry.kvstore.pool.quotas": {"Quotas": {"let_go": "add_released", "most": "limits"}},
     "kvferry.router.backends.proxy.request": {
         "ProxyRequest": {"journal": "recording.journal", "trail": "recording.trail", "transcript": "recording.transcript"},
+    },
+    "kvferry.router.request.run": {
+        "Run": {
+            "cached_tokens": "stats.cached_tokens",
+            "client_read_at": "progress.get_read_at",
+            "completion_tokens": "stats.completion_tokens",
+            "count_silence": "timeout.count_silence",
+            "current_move": "position.move",
+            "destination": "position.destination",
+            "feedback": "position.feedback",
+            "first_token_at": "progress.first_token_at",
+            "has_output": "progress.has_output",
+            "is_moving": "position.is_moving",
+            "last_token_at": "progress.last_token_at",
+            "misses": "stats.misses",
+            "offer": "position.offer",
+            "origin": "position.origin",
+            "pair": "position.pair",
+            "prompt_tokens": "stats.prompt_tokens",
+            "recall": "progress.recall",
+            "report": "stats.report",
+            "response_id": "stats.response_id",
+            "seconds_left": "timeout.seconds_left",
+            "ttft_seconds": "progress.ttft_seconds",
+        }
     },
     "kvferry.workers.vllm.handoff.agent": {
         "TransferAgent": {

@@ -141,7 +141,7 @@ class _Call:
                 response.output_token_ids.extend(_read_output(answer))
         response.seconds = backend.cluster.clock.now() - started
         served = await auditor.collect(request, mark)
-        if report := request.run.report:
+        if report := request.run.stats.report:
             response.path = report.path.value
             response.bytes = report.bytes
             response.transfer_seconds = report.transfer_seconds

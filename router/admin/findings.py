@@ -59,7 +59,7 @@ class Findings:
         if (finding := audit.finding) is None:
             return
         salt = str(request.call.body.get("cache_salt") or "")
-        pair = request.run.pair
+        pair = request.run.position.pair
         steps = []
         blames_pair = finding.source == "hand-off" or finding.is_disputed
         if blames_pair and pair and pair.decode.name in self._cluster.registry.records:

@@ -88,19 +88,21 @@ class FinishedRequest(msgspec.Struct):
             failure=exchange.failure,
         )
         if run := exchange.run:
-            summary.pair = run.pair
-            summary.report = run.report
+            summary.pair = run.position.pair
+            summary.report = run.stats.report
             summary.timeline = run.timeline
             summary.num_attempts = run.attempts
-            summary.ttft = run.ttft_seconds
-            summary.misses = run.misses
-            summary.response_id = run.response_id
+            summary.ttft = run.progress.ttft_seconds
+            summary.misses = run.stats.misses
+            summary.response_id = run.stats.response_id
             summary.ttft_stages = exchange.ttft_stages
-            summary.prompt_tokens = run.prompt_tokens
-            summary.output_tokens = run.completion_tokens
-            summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
-            if run.first_token_at is not None and run.completion_tokens > 1:
-                summary.tpot = (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
+            summary.prompt_tokens = run.stats.prompt_tokens
+            summary.output_tokens = run.stats.completion_tokens
+            summary.cached_tokens = (
+                run.stats.cached_tokens if isinstance(run.stats.cached_tokens, int) else None
+            )  # An engine supplied it.
+            if run.progress.first_token_at is not None and run.stats.completion_tokens > 1:
+                summary.tpot = (run.progress.last_token_at - run.progress.first_token_at) / (run.stats.completion_tokens - 1)
         return summary
 
 

@@ -21,7 +21,7 @@ from kvferry.router.api.keys import AccessError, Principal
 from kvferry.router.api.labels import Account, Accounts, find_base_model
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.fleet.cluster import Cluster
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage, split_ttft
 
 access = logging.getLogger("kvferry.router.access")
@@ -110,7 +110,7 @@ class Accounting:
 
     def find_account(self, exchange: Recordable) -> Account:
         """Return the labels of a request, which need not have finished."""
-        pair = exchange.run.pair if exchange.run else None
+        pair = exchange.run.position.pair if exchange.run else None
         if pair and pair.decode.models[0] and exchange.response.status != 404:
             model = pair.decode.models[0]
         else:
@@ -154,24 +154,26 @@ class Accounting:
         return f"--idle-timeout {exchange.idle_seconds:g}s" if seconds >= exchange.idle_seconds else ""
 
     def _count_tokens(self, run: Run[Any], series: _AccountSeries) -> None:
-        if run.prompt_tokens:
+        if run.stats.prompt_tokens:
             prompt, completion = self.token_counters
-            prompt.inc(run.prompt_tokens)
-            completion.inc(run.completion_tokens)
-            series.prompt_tokens.inc(run.prompt_tokens)
-            series.completion_tokens.inc(run.completion_tokens)
+            prompt.inc(run.stats.prompt_tokens)
+            completion.inc(run.stats.completion_tokens)
+            series.prompt_tokens.inc(run.stats.prompt_tokens)
+            series.completion_tokens.inc(run.stats.completion_tokens)
 
     def _observe_latency(self, exchange: Recordable, run: Run[Any], series: _AccountSeries) -> None:
-        if run.first_token_at is None or not run.pair:
+        if run.progress.first_token_at is None or not run.position.pair:
             return
-        ttft = run.first_token_at - exchange.arrived
+        ttft = run.progress.first_token_at - exchange.arrived
         self._metrics.histogram("ttft_seconds").observe(ttft)
         series.ttft.observe(ttft)
-        exchange.ttft_stages = split_ttft(run.timeline, exchange.arrived, run.first_token_at, run.pair, run.report)
+        exchange.ttft_stages = split_ttft(
+            run.timeline, exchange.arrived, run.progress.first_token_at, run.position.pair, run.stats.report
+        )
         for stage, counter in self.stage_counters.items():
             counter.inc(exchange.ttft_stages[stage])
-        if run.completion_tokens > 1:
-            tpot = (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
+        if run.stats.completion_tokens > 1:
+            tpot = (run.progress.last_token_at - run.progress.first_token_at) / (run.stats.completion_tokens - 1)
             self._metrics.histogram("tpot_seconds").observe(tpot)
             series.tpot.observe(tpot)
 
@@ -194,11 +196,11 @@ def _log(exchange: Recordable, endpoint: str, seconds: float) -> None:
     fields = exchange.log_fields
     outcome = exchange.outcome
     if run := exchange.run:
-        if run.prompt_tokens:
-            fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
-        fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
-        if run.first_token_at is not None:
-            fields["ttft"] = f"{run.ttft_seconds:.4f}"
+        if run.stats.prompt_tokens:
+            fields |= {"prompt_tokens": run.stats.prompt_tokens, "completion_tokens": run.stats.completion_tokens}
+        fields |= {"pair": run.position.pair, "attempts": run.attempts, "path": run.stats.report and run.stats.report.path.value}
+        if run.progress.first_token_at is not None:
+            fields["ttft"] = f"{run.progress.ttft_seconds:.4f}"
     if exchange.failure and exchange.failure.limit:
         fields["limit"] = exchange.failure.limit
     tracing.annotate(request=exchange.id, **fields, outcome=outcome)

@@ -47,7 +47,7 @@ from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import Countdowns
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
@@ -221,7 +221,7 @@ class Exchange:
         self._unparsed = b""
         if self.tenant:  # The dashboard shows a tenant's queue before any of its requests has finished.
             self.account = self._admission.accounting.find_account(self)
-        run.client_read_at = self.delivery.get_read_at
+        run.progress.watch_reader(self.delivery)
         # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
         run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
         run.permit.num_body_bytes = self.num_body_bytes

@@ -142,9 +142,9 @@ class Auditor:
                     break
             return found[-1]
 
-        if request.run.pair is None:
+        if request.run.position.pair is None:
             return []
-        *prefill, last = await asyncio.gather(*map(take, dict.fromkeys(request.run.pair.key)), return_exceptions=True)
+        *prefill, last = await asyncio.gather(*map(take, dict.fromkeys(request.run.position.pair.key)), return_exceptions=True)
         if isinstance(last, BaseException):
             raise last
         return [*(each for each in prefill if isinstance(each, Served)), last]  # The prefill instance may run no kvferry.

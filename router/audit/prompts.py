@@ -80,7 +80,7 @@ class Rehearsal:
                     num_earlier = self._count_output()
                     self._redirect(self._prefill)
                     self._run.cut_stream()
-                elif self._run.destination and self._count_output() >= num_earlier + _NUM_TOKENS_AFTER_INTERRUPTION:
+                elif self._run.position.destination and self._count_output() >= num_earlier + _NUM_TOKENS_AFTER_INTERRUPTION:
                     break
         return await self._collect(self._prefill)
 
@@ -122,7 +122,7 @@ class Rehearsal:
         return len(self._request.list_output())
 
     def _is_due(self) -> bool:
-        return self._run.destination is None and self._count_output() >= _NUM_TOKENS_BEFORE_INTERRUPTION
+        return self._run.position.destination is None and self._count_output() >= _NUM_TOKENS_BEFORE_INTERRUPTION
 
     def _redirect(self, prefill: Target) -> None:
         """Have the next attempt run on the destination, and be sketched."""
@@ -131,7 +131,7 @@ class Rehearsal:
         self._run.rehearse(pair)
 
     async def _collect(self, source: Target) -> list[Served]:
-        if self._run.pair is not self._run.destination:
+        if self._run.position.pair is not self._run.position.destination:
             raise NoWorkersError("the request ended before it could continue elsewhere")
         targets = [self._destination] if source.monitor is self._destination.monitor else [source, self._destination]
         served = [Served(each, await each.collect(self._order.id)) for each in targets]

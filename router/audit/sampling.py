@@ -78,8 +78,8 @@ class ContinuousAudit:
     def finish(self, request: ProxyRequest[Any], tenant: str) -> None:
         run = request.run
         call = request.call
-        if call.path in _PATHS and run.pair and request.refusal is None:
-            self._budget.earn(max(0, (run.prompt_tokens or call.size // _BYTES_PER_TOKEN) - (run.cached_tokens or 0)))
+        if call.path in _PATHS and run.position.pair and request.refusal is None:
+            self._budget.earn(max(0, (run.stats.prompt_tokens or call.size // _BYTES_PER_TOKEN) - (run.stats.cached_tokens or 0)))
         if call.audit:
             self._ended.put_nowait((request, tenant))
 

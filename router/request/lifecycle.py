@@ -1,6 +1,6 @@
 """The request state machine for all backends: it runs attempts until one succeeds or no retry is allowed. Pure (no I/O).
 
-Events come from the current attempt, the clock and the client. :mod:`kvferry.router.request.dispatch` executes the commands::
+Events come from the current attempt, the clock and the client. :mod:`kvferry.router.request.driver` executes the commands::
 
     CHOOSING ─▶ GRANTING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
         ▲

@@ -6,15 +6,61 @@ import asyncio
 from collections.abc import Callable
 
 from kvferry.errors import NoWorkersError
+from kvferry.router.backends.base import Ending, Request
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.request import steps
+from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.move import Move
+from kvferry.router.request.record import RunRecord
 from kvferry.router.request.request_failures import RequestFailures
+from kvferry.router.request.timeout import RequestTimeout
 from kvferry.router.scheduling.policy import Demand, Failures, Flight
 
 _FAILOVER_RETRY_SECONDS = 2.0
 # The wait for instances outlasts the request's timeout by this margin, so that the timeout fires first despite timer inaccuracy.
 _TIMER_SLACK_SECONDS = 0.05
+
+
+async def start_attempt(record: RunRecord, request: Request, timeout: RequestTimeout) -> Ending:
+    """Choose the instances of the request's next attempt, create that attempt, and return the event that says so."""
+    position = record.position
+    if position.destination:
+        # An audit allows no other pair, so a request that has already failed there ends instead of retrying until its deadline.
+        if position.pair is position.destination:
+            raise NoWorkersError(record.failures.describe_last())
+        pair = position.destination
+    elif position.pinned:
+        pair = position.pinned
+    elif position.move and position.move.target and position.demand:
+        flight = place_move(record.cluster, position.demand, position.move, record.failures.find_avoided().excluded)
+        position.note_scheduled(Feedback(flight, record.now))
+        pair = flight.pair
+    else:
+        pair = await _admit_and_place(record, request, timeout)
+    position.start_attempt(pair, request.start(pair))
+    return steps.Chosen(pair.is_aggregated), None
+
+
+async def _admit_and_place(record: RunRecord, request: Request, timeout: RequestTimeout) -> Pair:
+    cluster = record.cluster
+    position = record.position
+    lookup = record.timeline.begin("lookup", record.now())
+    demand = await request.prepare()
+    lookup.end = record.now()
+
+    if cluster.gate.is_patient:
+        demand = await record.permit.acquire(demand, record.rules.deadline - record.now(), timeout.idle_seconds)
+    else:
+        demand = await record.permit.acquire(demand, timeout.seconds_left())
+    position.note_demand(demand)
+
+    pair, flight = await place_attempt(cluster, demand, record.failures, timeout.find_expiry, is_moving=position.is_moving)
+    position.note_scheduled(Feedback(flight, record.now, on_prefilled=cluster.gate.wake))
+    if flight is not None:
+        record.timeline.note_choice(cluster.registry, flight)
+        record.failures.check_weights(pair.decode)
+    return pair
 
 
 async def place_attempt(

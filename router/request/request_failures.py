@@ -195,6 +195,9 @@ class RequestFailures:
             self._interruption = None
             self.count_failover(outcome)
 
+    def stop_counting(self) -> None:
+        self.is_counted = False
+
     def count_failover(self, outcome: str) -> None:
         if self.is_counted:
             self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()

@@ -16,6 +16,9 @@ from operator import attrgetter
 from pathlib import Path
 from unittest import mock
 
+# Attributes that held a function, and whose alias now leads to a method. test_run_members.py calls and assigns them.
+_CALLBACKS = ("Run.recall", "Run.client_read_at")
+
 
 def describe_name(name):
     """Describe ``module`` or ``module:Name``, or return the reason why it cannot be imported."""
@@ -58,7 +61,7 @@ def _resolve_renames(cls, members):
         if parameter:
             key = "()" if member == "__init__" else member
             members[key] = re.sub(rf"\b{new}\b", parameter, members[key])
-        elif member in members:
+        elif member in members and f"{cls.__name__}.{member}" not in _CALLBACKS:
             owner, _, name = new.rpartition(".")
             members[member] = (describe(typing.get_type_hints(cls)[owner]) if owner else members).get(name, "missing")
 

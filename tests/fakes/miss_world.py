@@ -20,6 +20,9 @@ from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.miss_tracking import MissLedger, MissTracker
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.misses.prompts import split
+from kvferry.router.request.outputs import OutputProgress
+from kvferry.router.request.position import Position
+from kvferry.router.request.stats import RequestStats
 
 needs_core = pytest.mark.skipif(not MissLedger.is_enabled, reason="the native core is not in use")
 
@@ -104,21 +107,19 @@ class Tracking:
         """Return a function that takes the engine's counts and response, and returns the request's misses."""
         self.clock.advance(2)
         body = bodies.read(bytearray(raw))
-        run = SimpleNamespace(feedback=SimpleNamespace(flight=None), misses=())
+        run = SimpleNamespace(position=Position(None, lambda: 0.0), progress=OutputProgress(0.0), stats=RequestStats())
         prompt = split(body, bodies.encode_messages(body), self.ledger.seed, drops_billing)
         tracker = MissTracker(self.ledger, run, path, body, prompt, str(body.get("cache_salt", "")))
         tracker.dispatch(body.get("model", "base"), monitor, monitor.instance.label, rank)
 
         def finish(num_tokens, num_cached, response=None):
-            run.prompt_tokens = num_tokens
-            run.cached_tokens = num_cached
-            run.completion_tokens = 0
-            run.first_token_at = None
+            run.stats.prompt_tokens = num_tokens
+            run.stats.cached_tokens = num_cached
             tracker.annotate({} if response is None else response)
             tracker.finish()
             if self.flushes:
                 self.ledger.flush()
-            return run.misses
+            return run.stats.misses
 
         return finish
 

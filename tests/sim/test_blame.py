@@ -190,7 +190,7 @@ PLANTED = {
     "progress is no evidence": (blame.Ledger, "note_progress", lambda *_: None, check_bad_client, "blamed the innocent"),
     "timeouts are nobody's": (blame.Ledger, "note_timeout", lambda *_: False, check_faulty_instance, "a silent instance"),
     "success elsewhere is ignored": (blame.Ledger, "note_outlier", lambda *_: False, check_faulty_instance, "a failing instance"),
-    "transfers have no name": (attempt, "_name_transfer", lambda _: {"remote_request_id": ""}, check_serial_abort, "leaked"),
+    "transfers have no name": (attempt, "name_transfer", lambda _: {"remote_request_id": ""}, check_serial_abort, "leaked"),
 }
 
 

@@ -384,7 +384,7 @@ def test_slow_migrations_pause_a_stream_for_less_than_a_load_balancers_idle_time
         target.num_resume_steps = 400
         leaving = asyncio.create_task(source.leave())
         while not running.done():
-            assert run.count_silence() < 50
+            assert run.timeout.count_silence() < 50
             await asyncio.sleep(1)
         await asyncio.gather(running, leaving)
         assert count(world, "stayed") >= 3

@@ -206,7 +206,7 @@ class World:
                 async for piece in pieces:
                     received += piece.decode()
                     assert expected.startswith(received)
-                    run._machine.check_invariants()
+                    run._record.machine.check_invariants()
         finally:
             assert self.clock.now() <= now + seconds + 0.01
         assert received == expected

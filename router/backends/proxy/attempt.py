@@ -53,7 +53,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._run = request.run
         self._pair = pair
         (self._prefill, self._decode) = pair.key
-        self._feedback = request.run.feedback
+        self._feedback = request.run.position.feedback
         self._mover = backend.mover
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
@@ -61,7 +61,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._encoded = {} if self._recorder.rewrites_stream else request.encoded
         self._is_resumed = request.is_resumed
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.
-        self._offer = self._run.offer
+        self._offer = self._run.position.offer
         self._backlog = Backlog(self._run, self._call.path)
         self._movable: Movable | None = None
         self._decoding = backend.decoding
@@ -95,7 +95,7 @@ class ProxyAttempt(ABC, Generic[M]):
         if isinstance(error, RefusedError):
             return error
         if isinstance(error, EngineTimeoutError):
-            if refusal and not (self._run.has_output or self._is_arriving()):
+            if refusal and not (self._run.progress.has_output or self._is_arriving()):
                 request.refusal, request.status, request.headers = refusal
             return error
         if isinstance(error, PeerUnavailableError):
@@ -106,7 +106,7 @@ class ProxyAttempt(ABC, Generic[M]):
             if refusal and isinstance(error, InvalidRequestError):  # The request is valid, because another instance has run it.
                 body, status, _ = refusal
                 return _build_refusal(instance.name, _explain_refusal(status, find_message(body)))
-        elif refusal and isinstance(error, InvalidRequestError | EngineError) and not self._run.has_output:
+        elif refusal and isinstance(error, InvalidRequestError | EngineError) and not self._run.progress.has_output:
             request.refusal, request.status, request.headers = refusal
         return error
 
@@ -151,9 +151,18 @@ class ProxyAttempt(ABC, Generic[M]):
         trail = self._recorder.trail
         if not (trail and request.is_movable):
             return
-        known = self._decode, self._run, trail, request.model, request.move_targets
-        self._movable = Movable(*known, call.body, call.path, call.headers, request.num_samples)
-        self._movable.follows_duties = call.audit is None and self._run.is_splittable
+        self._movable = Movable(
+            name=self._decode,
+            run=self._run,
+            trail=trail,
+            model=request.model,
+            tried=request.move_targets,
+            body=call.body,
+            path=call.path,
+            headers=call.headers,
+            num_samples=request.num_samples,
+            follows_duties=call.audit is None and self._run.position.is_splittable,
+        )
         self._mover.add(self._movable)
 
     def _forbid_moves(self) -> None:
@@ -169,7 +178,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def _is_arriving(self) -> bool:
         """Return whether this attempt is the target of a move, and has not taken over yet."""
-        return self._run.is_moving and self._run.find_hold() is None
+        return self._run.position.is_moving and self._run.find_hold() is None
 
     def _is_cut_short(self, body: bytes) -> bool:
         """Return whether a successful response that is not a stream may be the result of an abort."""
@@ -287,7 +296,9 @@ class ProxyAttempt(ABC, Generic[M]):
 
         Empty output is still reported if it completes a move or a failover, or if it marks the time of the first token.
         """
-        is_awaited = (is_first and self._is_resumed) or (self._run.has_output and self._run.first_token_at is None)
+        is_awaited = (is_first and self._is_resumed) or (
+            self._run.progress.has_output and self._run.progress.first_token_at is None
+        )
         if output or is_awaited:
             await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), output)
 
@@ -316,7 +327,7 @@ class ProxyAttempt(ABC, Generic[M]):
     def _is_ordinary(self, chunk: bytes) -> bool:
         """Return whether an HTTP chunk is mid-stream output that needs no decision, and may go straight to the client."""
         # During a move, the trail must not grow, even by an event that the client does not see.
-        if self._run.current_move or not self._backlog.is_empty:
+        if self._run.position.move or not self._backlog.is_empty:
             return False
         return self._has_token and not (self._end.must_see(chunk) or has_final_event(chunk))
 
@@ -338,14 +349,14 @@ class ProxyAttempt(ABC, Generic[M]):
             report = self._report
             self._report = None
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
-            self._run.report = report.result() if report.done() else None
+            self._run.stats.report = report.result() if report.done() else None
 
     async def _open(self, name: str, body: Outgoing | None) -> Response:
         """Send the call to an instance. Return a successful response, which the caller must close, or raise its failure."""
         headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
         if name == self._decode or self._prefills_output:
             action = None if name == self._decode else Action.PREFILL
-            headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.origin is not None)
+            headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.position.origin is not None)
         client = self._monitors[name].client
         sent_at = self._now()
         response = await client.open(self._call.path, headers, body, allowed=(500, 501, 503))

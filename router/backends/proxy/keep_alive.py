@@ -13,7 +13,7 @@ import math
 from typing import Any
 
 from kvferry.router.api.exchange import Exchange
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.router.scheduling.flight import Progress
 
 __all__ = ["KEEP_ALIVE"]
@@ -58,7 +58,7 @@ class KeepAlive:
 
     def _lacks_instances(self) -> bool:
         """Return whether the request is admitted, but has no instance. That wait may end with a 503, which SDKs retry."""
-        flight = self._run.feedback.flight
+        flight = self._run.position.feedback.flight
         is_placed = flight is not None and Progress.FINISHED not in flight.times
         return math.isfinite(self._run.permit.admitted_at) and not is_placed
 
@@ -67,8 +67,8 @@ class KeepAlive:
         if is_default and not self._exchange.response.prepared and self._lacks_instances():
             self._schedule(_RECHECK_SECONDS)
             return
-        self._run.recall()  # Nothing may be written while a thread of the native relay has the connection.
-        seconds_left = self._seconds - self._run.count_silence()
+        self._run.progress.recall()  # Nothing may be written while a thread of the native relay has the connection.
+        seconds_left = self._seconds - self._run.timeout.count_silence()
         transport = self._exchange.request.transport
         if seconds_left <= 0 and not self.is_paused and transport and not transport.get_write_buffer_size():
             # With an empty buffer neither call suspends, so the relay cannot write in between.

@@ -26,7 +26,7 @@ from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Com
 from kvferry.router.misses.history import PromptHistory
 from kvferry.router.misses.memory import Match, PromptMemory, Variant, digest, digest_small
 from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, derive_scope, hash_options
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
 from kvferry.transfer import native
@@ -196,7 +196,7 @@ class MissTracker:
                 self._comparison = diagnostics.compare(prompt, self._match, digest(self._namespace), earlier)
         visit = self._match.visit
         self._monitor = monitor
-        self._flight = self._run.feedback.flight
+        self._flight = self._run.position.feedback.flight
         visit.instance = label
         visit.rank = rank
         visit.decode = decode
@@ -234,7 +234,7 @@ class MissTracker:
         if isinstance(response_id := holder.get("id"), str):
             key = self._ledger.sent.add(self._tenant, response_id, self._sent)
             self._ledger.history.note_change(self._number, self._match.visit, key)
-            self._run.response_id = response_id
+            self._run.stats.response_id = response_id
         if self._compared_id is None:
             return
         if self._path == MESSAGES_PATH and response_id:
@@ -243,7 +243,7 @@ class MissTracker:
             return
         self.finish()
         self._ledger.flush()
-        misses = hide_other_tenants(self._run.misses)
+        misses = hide_other_tenants(self._run.stats.misses)
         holder["kvferry"] = {"misses": [each._asdict() for each in misses] if self._is_attributed else None}
         if not self._is_attributed:
             self._ledger.warn_of_missing_counts()
@@ -268,10 +268,12 @@ class MissTracker:
         visit = self._match.visit
         monitor = self._monitor
         self._is_attributed = self._read_counts()
-        if visit.ready_at == math.inf and (run.first_token_at is not None or run.prompt_tokens):  # There was no hand-off.
+        if visit.ready_at == math.inf and (
+            run.progress.first_token_at is not None or run.stats.prompt_tokens
+        ):  # There was no hand-off.
             visit.used_at = self._ledger.cluster.clock.now()
-            visit.ready_at = run.first_token_at or visit.used_at
-        visit.num_output = run.completion_tokens
+            visit.ready_at = run.progress.first_token_at or visit.used_at
+        visit.num_output = run.stats.completion_tokens
         visit.weights = digest_small(monitor.weights) if monitor.weights else None
         monitor.num_computed += visit.count_computed()
         visit.num_computed = monitor.num_computed + self._ledger.history.count_foreign(visit.instance)
@@ -280,7 +282,7 @@ class MissTracker:
         if self._is_attributed:
             if self._comparison and self._has_hit_compared():
                 self._comparison.discard_change(self._match)
-            run.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
+            run.stats.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
 
     def _has_hit_compared(self) -> bool:
         """Return whether the request names an earlier one, and has hit all of its whole blocks."""
@@ -304,8 +306,8 @@ class MissTracker:
         run = self._run
         visit = self._match.visit
         counts = self._counts
-        visit.num_tokens = counts.prompt if counts and counts.prompt else run.prompt_tokens
-        cached = counts.cached if counts and counts.cached is not None else run.cached_tokens
+        visit.num_tokens = counts.prompt if counts and counts.prompt else run.stats.prompt_tokens
+        cached = counts.cached if counts and counts.cached is not None else run.stats.cached_tokens
         if (reports := self._monitor.reports_hits) is not None and self._path != "/generate":
             cached = (cached or 0) if reports else None
         if type(cached) is not int or visit.num_tokens <= 0:

@@ -23,7 +23,7 @@ from kvferry.router.api.connections import ClientConnection
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Source
 from kvferry.router.backends.proxy.resume.trail import Trail
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.transfer import native
 
 __all__ = ["NATIVE_RELAY", "NativeRelay", "NativeStream"]
@@ -98,7 +98,7 @@ class NativeStream:
         self._num_futile = 0
         self._has_relayed = False
         self._end_loan: Callable[[], None] | None = None
-        run.recall = self._recall
+        run.progress.attach_relay(self)
 
     def lend(self, engine: Source, journal: Journal | Trail | None) -> bool:
         """Hand the stream to a thread if no output is pending. Return False if that will never be possible.
@@ -123,9 +123,9 @@ class NativeStream:
         return not self._obstacle
 
     def finish(self) -> None:
-        self._recall()
+        self.recall()
         self._relay.count("" if self._has_relayed else self._obstacle or "short")
-        self._run.recall = lambda: None  # Breaks the reference cycle.
+        self._run.progress.detach_relay()
 
     def _start_loan(
         self, engine: Source, client: asyncio.Transport, owner: ClientConnection, journal: Journal | Trail | None
@@ -150,10 +150,11 @@ class NativeStream:
         else:
             thread.core.add(engine_fd, client_fd, journal.describe() if journal else None)
         self._end_loan = end_loan
-        thread.recalls[engine_fd] = engine.recall = owner.recall = self._recall
+        thread.recalls[engine_fd] = engine.recall = owner.recall = self.recall
         engine.set_reading(is_reading=False)
 
-    def _recall(self) -> None:
+    def recall(self) -> None:
+        """Take the stream back from its thread, if one has it."""
         if end_loan := self._end_loan:
             self._end_loan = None
             end_loan()

@@ -83,7 +83,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
             request.misses.finish()
         if sampler:
             sampler.finish(request, exchange.tenant)
-        if pair := request.run.pair:
+        if pair := request.run.position.pair:
             exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
 
 
@@ -158,7 +158,7 @@ async def _relay(
             if request.native is None and request.call.path in _GENERATING_PATHS:
                 _note_response_id(request, output)
                 if request.is_stream and not request.call.names.stem:
-                    request.aborts.note_response_id(tracked, request.run.response_id)
+                    request.aborts.note_response_id(tracked, request.run.stats.response_id)
             if not request.is_stream:
                 body = output
                 continue
@@ -181,14 +181,14 @@ async def _relay(
         raise ProtocolError("the engine did not stream its response")
     exchange.outcome = "ok"
     if not request.is_stream:
-        request.run.first_token_at = None  # The time of the first token is not observable.
+        request.run.progress.forget_first_token()  # The time of the first token is not observable.
         exchange.respond(web.Response(body=_annotate_body(body, request), status=request.status, headers=request.headers))
 
 
 def _note_response_id(request: ProxyRequest[Any], first_output: bytes) -> None:
     """Remember the ID that the client sees, by which an operator can look the request up even if it does not complete."""
     if found := _RESPONSE_ID.search(first_output, 0, _MAX_ID_OFFSET):
-        request.run.response_id = found[1].decode()
+        request.run.stats.response_id = found[1].decode()
 
 
 def _forward(transport: asyncio.Transport, note_sent: Callable[[bytes], None] | None, chunk: bytes) -> bool:
@@ -240,16 +240,16 @@ def _record_usage(request: ProxyRequest[Any], found: dict[str, Any]) -> None:
     """Count the tokens, and make ``found`` describe the prompt as the prefill instance saw it."""
     if request.prefill_usage:
         usage.adopt_prompt_usage(found, request.prefill_usage)
-    run = request.run
+    stats = request.run.stats
     counts = usage.count(found)
     if "finish_reason" in found:  # SGLang's /generate reports each sequence on its own.
-        run.prompt_tokens = run.prompt_tokens + counts.prompt
-        run.completion_tokens = run.completion_tokens + counts.output
+        stats.prompt_tokens = stats.prompt_tokens + counts.prompt
+        stats.completion_tokens = stats.completion_tokens + counts.output
     else:
-        run.prompt_tokens = counts.prompt or run.prompt_tokens
-        run.completion_tokens = counts.output or run.completion_tokens
-    if run.cached_tokens is None:
-        run.cached_tokens = counts.cached
+        stats.prompt_tokens = counts.prompt or stats.prompt_tokens
+        stats.completion_tokens = counts.output or stats.completion_tokens
+    if stats.cached_tokens is None:
+        stats.cached_tokens = counts.cached
     elif found.get("prompt_tokens_details") or not counts.cached:
         # The engine has a placeholder from concurrent dispatch or, after a failover, describes a longer prompt.
-        usage.set_cached_tokens(found, run.cached_tokens)
+        usage.set_cached_tokens(found, stats.cached_tokens)

@@ -29,8 +29,8 @@ from kvferry.router.backends.proxy.resume.recording import TrailRecording
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.prompts import split
-from kvferry.router.request.dispatch import Run
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.request.run import Run
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
 
@@ -111,7 +111,7 @@ class ProxyRequest(ABC, Generic[B]):
             needs_grant=False,
         )
         only = call.audit.only if call.audit else None
-        self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived, idle_seconds, only=only)
+        self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived=arrived, idle_seconds=idle_seconds, only=only)
         self.call = call
         self.status = 200
         self.headers: Mapping[str, str] = {}
@@ -143,7 +143,7 @@ class ProxyRequest(ABC, Generic[B]):
     @property
     def is_resumed(self) -> bool:
         """Whether attempts continue the output of earlier ones. After a failure, a request that does not stream starts over."""
-        return self.recording.is_resumed and (self.is_stream or self.run.is_moving)
+        return self.recording.is_resumed and (self.is_stream or self.run.position.is_moving)
 
     @abstractmethod
     async def prepare(self) -> Demand: ...
@@ -191,11 +191,11 @@ class ProxyRequest(ABC, Generic[B]):
 
     def count_tokens(self) -> None:
         """Fill in the request's token counts from the recorded token IDs, for streams that report no usage."""
-        if self.run.prompt_tokens and not self.recording.overrides_usage:
+        if self.run.stats.prompt_tokens and not self.recording.overrides_usage:
             return
         if counts := self.recording.count_tokens():
-            self.run.prompt_tokens = counts.num_prompt_tokens
-            self.run.completion_tokens = counts.num_output_tokens
+            self.run.stats.prompt_tokens = counts.num_prompt_tokens
+            self.run.stats.completion_tokens = counts.num_output_tokens
 
     def _read_priority(self) -> int:
         backend: ProxyBackend[ProxyMonitor] = self._backend

@@ -22,7 +22,7 @@ from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.refusals import explain_with_refusal
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 from kvferry.router.scheduling.index import Index
 from kvferry.types import PROBE_PREFIX, Role
 
@@ -101,10 +101,10 @@ class ReferenceBackend:
         run = self.create_run(job, only=pair)
         async with aclosing(run.pieces()) as pieces:
             num_tokens = len([piece async for piece in pieces])
-        if run.report is None or num_tokens != _PROBE_TOKENS:
-            why = f"it returned {num_tokens} of {_PROBE_TOKENS} tokens and {'a' if run.report else 'no'} hand-off report"
+        if run.stats.report is None or num_tokens != _PROBE_TOKENS:
+            why = f"it returned {num_tokens} of {_PROBE_TOKENS} tokens and {'a' if run.stats.report else 'no'} hand-off report"
             raise InternalError("the probe completed without a hand-off", where=Where(Stage.HANDOFF, pair.prefill.name), why=why)
-        return run.report
+        return run.stats.report
 
     def find_worker(self, model: str) -> WorkerInfo:
         """Return the model's worker with the smallest context. Raises UnknownModelError, or NoWorkersError if there are none."""

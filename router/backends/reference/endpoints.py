@@ -21,7 +21,7 @@ from kvferry.router.backends.reference.replies import ChatReply, CompletionReply
 from kvferry.router.backends.reference.schema import ChatBody, CompletionBody, parse_body
 from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 
 __all__ = ["create", "tokenize", "usage"]
 
@@ -42,10 +42,10 @@ def create(backend: ReferenceBackend, tokenizers: Tokenizers) -> list[Endpoint]:
 def usage(run: Run[Piece]) -> dict[str, Any]:
     """Return the ``usage`` field of a response."""
     return {
-        "prompt_tokens": run.prompt_tokens,
-        "completion_tokens": run.completion_tokens,
-        "total_tokens": run.prompt_tokens + run.completion_tokens,
-        "prompt_tokens_details": {"cached_tokens": run.cached_tokens},
+        "prompt_tokens": run.stats.prompt_tokens,
+        "completion_tokens": run.stats.completion_tokens,
+        "total_tokens": run.stats.prompt_tokens + run.stats.completion_tokens,
+        "prompt_tokens_details": {"cached_tokens": run.stats.cached_tokens},
     }
 
 

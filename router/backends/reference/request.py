@@ -22,8 +22,8 @@ from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
-from kvferry.router.request.dispatch import Run
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.request.run import Run
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
 from kvferry.transfer.plan import require_same_fingerprint
@@ -52,10 +52,16 @@ class ReferenceRequest:
         only: Pair | None,
         max_failovers: int,
     ) -> None:
-        rules = Rules(job.sampling.max_tokens > 1, job.streams, job.deadline, 1 if only else MAX_ATTEMPTS, max_failovers)
+        rules = Rules(
+            needs_decode=job.sampling.max_tokens > 1,
+            streams=job.streams,
+            deadline=job.deadline,
+            max_attempts=1 if only else MAX_ATTEMPTS,
+            max_failovers=max_failovers,
+        )
         self.job = job
-        self.run: Run[Piece] = Run(job.id, self, cluster, rules, job.arrived, idle_seconds, only)
-        self.run.prompt_tokens = len(job.prompt)
+        self.run: Run[Piece] = Run(job.id, self, cluster, rules, arrived=job.arrived, idle_seconds=idle_seconds, only=only)
+        self.run.stats.prompt_tokens = len(job.prompt)
         self._cluster = cluster
         self._index = index
         self._text = text
@@ -123,7 +129,7 @@ class _Attempt:
 
     async def reserve(self) -> None:
         keys = tuple(await self._request.compute_keys(self._pair.decode.worker))
-        grant = OpenGrant(self._id, len(self._job.prompt), keys, self._run.seconds_left(), self._job.namespace)
+        grant = OpenGrant(self._id, len(self._job.prompt), keys, self._run.timeout.seconds_left(), self._job.namespace)
         # The call survives cancellation, so that a grant that arrives late is revoked at once.
         ticket = await asyncio.shield(self._cluster.spawn(self._open_grant(grant)))
         # While the directory is down, a worker with another model may have taken over the address.
@@ -140,18 +146,18 @@ class _Attempt:
             job.sampling,
             self._ticket,
             instance.worker.fingerprint,
-            not run.feedback.may_fetch,
+            not run.position.feedback.may_fetch,
         )
         channel = self._cluster.channels.to(instance.worker.target)
-        async with aclosing(rpc.stream(channel, api.PREFILL, work, run.seconds_left(), instance.name)) as responses:
+        async with aclosing(rpc.stream(channel, api.PREFILL, work, run.timeout.seconds_left(), instance.name)) as responses:
             async for response in responses:
                 if isinstance(response.output, HandoffReport):
-                    run.report = response.output
+                    run.stats.report = response.output
                     await run.emit(steps.Reported())
                 else:
                     self._first_token = response.output.token_id
                     if not run.num_failovers:
-                        run.cached_tokens = response.cached_tokens
+                        run.stats.cached_tokens = response.cached_tokens
                     piece = self._detokenize(response.output)
                     await run.emit(steps.FirstToken(piece.finish is not None, self._first_token), piece)
 
@@ -193,7 +199,7 @@ class _Attempt:
 
     def _detokenize(self, token: Token) -> Piece:
         self._tokens.append(Token(token.token_id))
-        self._run.completion_tokens = len(self._tokens)
+        self._run.stats.completion_tokens = len(self._tokens)
         return self._text.push(token)
 
     async def _open_grant(self, grant: OpenGrant) -> Ticket:

@@ -70,7 +70,6 @@ class Fanout:
         for index in pending:
             request = await self._create_follower(index) if index else self.first
             request.run.permit.tenant = self.first.run.permit.tenant
-            request.run.client_read_at = self.first.run.client_read_at
             self._requests.append(request)
             try:
                 async with contextlib.aclosing(request.pieces()) as outputs:
@@ -85,11 +84,12 @@ class Fanout:
         await self._may_follow.wait()
         request = self._create(index)
         request.first_sample = self.first
+        request.run.progress.watch_reader(self.first.run.progress)
         return request
 
     def _count_tokens(self) -> None:
         """Add up the samples' tokens, unless the response's usage has done so."""
-        if not self.first.run.prompt_tokens:
+        if not self.first.run.stats.prompt_tokens:
             for request in self._requests:
                 request.count_tokens()
-            self.first.run.completion_tokens = sum(request.run.completion_tokens for request in self._requests)
+            self.first.run.stats.completion_tokens = sum(request.run.stats.completion_tokens for request in self._requests)

@@ -112,7 +112,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 
     def _find_sibling_prefill(self) -> str | None:
         """Return the instance that caches the prompt because it has prefilled the first sample, if any."""
-        pair = self.first_sample.run.pair if self.first_sample and not self.is_resumed else None
+        pair = self.first_sample.run.position.pair if self.first_sample and not self.is_resumed else None
         monitor = self._backend.monitors.get(pair.prefill.name) if pair else None
         return monitor.client.name if monitor and monitor.has_prefix_cache else None
 
@@ -126,7 +126,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         self.is_movable = is_set(self.call.body, "stream") or not self.needs_prefill_output
         attempt = _Attempt(self, self._backend, pair)
         call = self.call
-        flight = self.run.feedback.flight
+        flight = self.run.position.feedback.flight
         if call.path not in SPLIT_PATHS:
             return attempt
         prefill, decode = (self._backend.monitors[name] for name in pair.key)
@@ -330,7 +330,7 @@ class _Attempt(ProxyAttempt[Monitor]):
                 await self._keep_prefill_output(self._prefilled)
             self._is_answered = True
             name = self._offer.name if self._offer else str(self._room)
-            source = self._backend.monitors.get(self._run.origin or "") if self._offer else self._monitors[self._prefill]
+            source = self._backend.monitors.get(self._run.position.origin or "") if self._offer else self._monitors[self._prefill]
             if source and (sidecar := source.instance.node) and not bodies.is_batch(self._call.body):
                 self._report = self._backend.request_report(source, RequestId(name), sidecar.control)
                 self._feedback.expect_report(self._report)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import secrets
 from collections.abc import Mapping
@@ -11,7 +10,6 @@ from typing import Any
 
 from kvferry.common.protocol.audits import PARAM
 from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_SAMPLES, Action, Feature
-from kvferry.common.waiting import wait_for_event
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
@@ -27,21 +25,18 @@ from kvferry.router.backends.proxy.usage import has_cache_counts
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
 from kvferry.router.backends.vllm.backend import VllmBackend
+from kvferry.router.backends.vllm.claims import KvClaim, abandon_prefill, name_transfer
 from kvferry.router.backends.vllm.monitor import Monitor
+from kvferry.router.backends.vllm.moving_kv import MovingKv
 from kvferry.router.backends.vllm.overlap import DispatchPlan, Obstacle, Route, is_at
+from kvferry.router.backends.vllm.prefill_progress import PrefillProgress
 from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.fleet.blame import RefusedError, RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
-from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request import steps
 from kvferry.router.request.move import Move
 from kvferry.router.request.steps import Part
 
-# Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
-# An API server that renders other long prompts can delay that response by seconds.
-_USAGE_WAIT_SECONDS = 5.0
-# How long an abandoned prefill may still respond, if nothing else can name the KV that it leaves behind.
-_LINGER_SECONDS = 1.0
 # If the router loses more time during an attempt, the KV may have expired before the decode instance was told about it.
 _MAX_LOST_SECONDS = 5.0
 # The share of a move's time for which it waits for the source, which computes at most a block unless it lacks a prefix cache.
@@ -57,13 +52,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._source = self._monitors[self._prefill]  # The instance that hands the KV off.
         self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
-        self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
-        # Names the KV of each moving sample on the instance that it is leaving.
-        self._moving: dict[int, dict[str, Any] | None] = {}
         self._other_samples: dict[str, dict[str, Any]] = {}  # The kv_transfer_params of the further samples, if several move.
-        self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
-        self._prefilled = asyncio.Event()
-        self._is_delivered = False  # A report has confirmed the hand-off, possibly before the prefill response.
+        self._prefill_progress = PrefillProgress()
+        self._claim = KvClaim(backend)  # On the prefill instance's KV.
+        self._moving_kv: MovingKv | None = None
         self._route = Route()
         self._obstacle: Obstacle | None = None  # Why the decode request follows the prefill response.
         self._started = backend.cluster.clock.now()
@@ -76,25 +68,25 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if isinstance(plan, Obstacle):
             self._obstacle = plan
             plan = None
-        claim = self._held = plan.params if plan else _name_transfer(self._source)
-        self._is_prefilling = True
+        requested = plan.params if plan else name_transfer(self._source)
+        self._claim.name(requested)
+        self._prefill_progress.start()
         monitor = self._monitors[self._prefill]
         monitor.note_request(request=self)
+        actual: dict[str, Any] = {}
         try:
-            if plan or not (claim or monitor.has_other_connector):
-                actual = await self._prefill_in_task(plan, claim)
+            if plan or not (requested or monitor.has_other_connector):
+                actual = await self._prefill_in_task(plan, requested)
             else:
-                actual = await self._send_prefill(claim)
+                actual = await self._send_prefill(requested)
         except EngineCrashedError as crash:
             raise await self._report_crash(Part.PREFILL, crash) from None
         finally:
-            self._is_prefilling = False
-            self._prefilled.set()
+            self._prefill_progress.end(has_kv=bool(actual))
             self.ranks.release(self._prefill)
             if self._feedback.flight:
                 self._backend.overlap.release(self._feedback.flight)
             monitor.note_done(self)
-        self._has_kv = bool(actual)
         if self._params is None:
             self._params = actual
             self._request.aggregation_reason = None if actual else "not_kept"
@@ -108,12 +100,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
     async def decode(self) -> Ending:
         await self.reserve()  # An aggregated attempt starts here.
-        origin = self._backend.monitors.get(self._run.origin or "")
-        if origin and self._run.current_move:
-            await self._fetch_from(origin, _FETCH_SHARE * self._run.current_move.seconds)
-        if self._run.current_move and self._run.current_move.is_optional and not self._has_moving_kv():
-            raise RefusedError("the source has not handed off the request's KV")
-        if not self._is_prefilling:
+        if move := self._run.position.move:
+            await self._fetch_moving_kv(move)
+        if not self._prefill_progress.is_awaited:
             self._start_decode_clock()
         try:
             return await self._relay_decode(self._build_decode_body())
@@ -132,87 +121,48 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         return error
 
     def abort(self, why: str) -> None:
-        if self._is_delivered:
-            self._held = None
-        held = [self._held, *self._moving.values()]
-        self._held = None
-        self._moving = {}
-        self._is_aborted = True
         self._monitors[self._decode].note_done(self)
         self.ranks.release(*self._pair.key)
-        for params in filter(None, held):
-            self._backend.release(params)
+        self._claim.end()
+        if self._moving_kv:
+            self._moving_kv.release()
 
     def _get_headers(self, name: str) -> dict[str, str]:
         return self.ranks.get_headers(name)
 
-    async def _fetch_from(self, origin: Monitor, seconds: float) -> None:
-        """Have the instance that runs a moving request hand its KV off, which it finds in its prefix cache.
+    async def _fetch_moving_kv(self, move: Move) -> None:
+        """Get a moving request's KV from its source. Without it, the target computes the KV again or refuses an optional move."""
+        if origin := self._backend.monitors.get(self._run.position.origin or ""):
+            await self._fetch_from(origin, move)
+        if move.is_optional and not self._has_moving_kv():
+            raise RefusedError("the source has not handed off the request's KV")
 
-        If that fails or takes more than ``seconds``, the target computes the KV again.
-        """
+    async def _fetch_from(self, origin: Monitor, move: Move) -> None:
         trail = self._recorder.trail
         assert trail is not None  # noqa: S101 - only a request with a trail moves
-        headers = {**self._call.headers, **get_origin_headers(self._run.current_move), **trail.get_headers(Action.PREFILL)}
-        samples = trail.split_samples(self._request.num_samples)
-        claims = {sample: _name_transfer(origin) for sample in samples}
-        self._moving |= claims
-        tasks = {
-            sample: asyncio.create_task(self._send_to_origin(origin, sample, headers, fields, claims[sample]))
-            for sample, fields in samples.items()
-        }
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with running_timeout(seconds):
-                    fetched = {sample: await asyncio.shield(sending) for sample, sending in tasks.items()}
-                first = min(fetched, default=0)
-                self._source = origin
-                self._params = fetched.pop(first, None)
-                common = {**self._get_prompt_params(), AFTER_SAMPLE: first}
-                self._other_samples = {str(sample): params | common for sample, params in fetched.items()}
-        finally:
-            for sample, sending in tasks.items():
-                if not sending.done():
-                    self._abandon(sending, is_named=claims[sample] is not None)
-        self._release_unfetched()
+        self._moving_kv = MovingKv(
+            self._backend,
+            origin,
+            path=self._call.path,
+            headers={**self._call.headers, **get_origin_headers(move), **trail.get_headers(Action.PREFILL)},
+            params={**self._get_client_params(), **self._get_order(), "skip_peer_fetch": True},
+        )
+        samples = {sample: {**self._body, **fields} for sample, fields in trail.split_samples(self._request.num_samples).items()}
+        fetched = await self._moving_kv.fetch(samples, _FETCH_SHARE * move.seconds)
+        if not fetched:
+            return
+        first = min(fetched)
+        self._source = origin
+        self._params = fetched.pop(first)
+        common = {**self._get_prompt_params(), AFTER_SAMPLE: first}
+        self._other_samples = {str(sample): params | common for sample, params in fetched.items()}
 
     def _has_moving_kv(self) -> bool:
-        """Return whether kvferry's connector on the source keeps the KV of every sample. Others leave out that of the output."""
-        if not self._params or len(self._moving) != 1 + len(self._other_samples):
-            return False
-        return all(bodies.keepers(params)[1] for params in (self._params, *self._other_samples.values()))
+        return self._moving_kv is not None and self._moving_kv.is_whole()
 
-    def _release_unfetched(self) -> None:
-        """Release the moving KV that the target is not told about. Its source would otherwise wait for it before it exits."""
-        passed_on = {params.get("remote_request_id") for params in (self._params, *self._other_samples.values()) if params}
-        for sample, params in list(self._moving.items()):
-            if params and params.get("remote_request_id") not in passed_on:
-                del self._moving[sample]
-                self._backend.release(params)
-
-    async def _send_to_origin(
-        self, origin: Monitor, sample: int, headers: Mapping[str, str], fields: Mapping[str, str], claim: Mapping[str, Any] | None
-    ) -> dict[str, Any]:
-        """Return the transfer parameters of a moving sample, which are empty if its old instance kept no KV."""
-        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The original request still runs there under the client's ID.
-        headers = {**headers, "x-request-id": own_id}
-        own_fields = {"request_id": own_id} if "request_id" in self._body else {}
-        prompt_params = {**self._get_client_params(), **self._get_order(), "skip_peer_fetch": True}
-        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, **prompt_params)
-        try:
-            _, answer = await origin.client.fetch(self._call.path, headers, body)
-        except KvferryError:
-            return {}
-        params = self._moving[sample] = bodies.read_prefill(await Folds().fold(answer))[0]
-        if params:
-            origin.note_connector(bodies.keepers(params)[1])
-        if self._is_aborted:
-            self.abort("the attempt ended during its move")
-        return params
-
-    async def _prefill_in_task(self, plan: DispatchPlan | None, claim: Mapping[str, Any] | None) -> dict[str, Any]:
+    async def _prefill_in_task(self, plan: DispatchPlan | None, requested: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run a prefill that overlaps the decode request, or whose response is still needed if the attempt ends."""
-        sending = asyncio.create_task(self._send_prefill(claim))
+        sending = asyncio.create_task(self._send_prefill(requested))
         try:
             if plan:
                 self._obstacle = await self._wait_for_turn(plan, sending)
@@ -223,16 +173,13 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         finally:
             sending.add_done_callback(_retrieve_error)
             if not sending.done():
-                self._abandon(sending, is_named=claim is not None)
+                self._abandon(sending, is_named=requested is not None)
 
     def _abandon(self, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:
         """End a prefill request that has not responded. If decode has managed without it, its instance may be hung."""
-        if self._has_decoded and self._monitors[self._prefill].adopt(sending):
+        if self._prefill_progress.is_overtaken and self._monitors[self._prefill].adopt(sending):
             return
-        if is_named:
-            sending.cancel()
-        else:
-            _ = self._backend.cluster.spawn(_linger(sending))
+        abandon_prefill(self._backend, sending, is_named=is_named)
 
     def _start_decode_clock(self) -> None:
         self._decoding_since = self._backend.cluster.clock.now()
@@ -312,37 +259,37 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         usage = self._monitors[self._decode].cache.usage
         return None if flight and self._backend.overlap.reserve(flight, plan, usage) else Obstacle.DECODE_FULL
 
-    async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
+    async def _send_prefill(self, requested: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         fields = {**self._body, **self._encoded, **(self._recorder.get_fields() if self._prefills_output else {})}
         prompt_params = self._get_client_params() | self._get_prompt_params()
-        if claim:  # The instance is known to have kvferry's connector.
+        if requested:  # The instance is known to have kvferry's connector.
             prompt_params[DISCARDS_OUTPUT] = True
-        with await self._open(self._prefill, bodies.for_prefill(fields, claim, **prompt_params)) as response:
+        with await self._open(self._prefill, bodies.for_prefill(fields, requested, **prompt_params)) as response:
             answer = await response.read()
         if len(answer) > MAX_INLINE_BYTES:  # Its bulk, such as the prompt's token IDs, is not needed.
             answer = await Folds().fold(answer)
         params, usage = bodies.read_prefill(answer)
-        self._held = params
         if params:
             self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
-        if self._is_aborted:
-            self.abort("the attempt ended during its prefill")
+        self._claim.name(params)
+        if self._claim.has_ended:
             return params
         self._feedback.note_prefill(answer)
         self._monitors[self._prefill].keeping.note_prefill(is_kept=bool(params))
         self._backend.overlap.note_response(self._prefill, params, self._route)
         if not self._is_resumed:  # A resumed attempt's prompt includes earlier output, so its usage is not the client's.
             self._request.prefill_usage = usage
-            self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
+            self._run.stats.cached_tokens = params.get("remote_prefill_cached_tokens")
             if self._request.misses:
                 self._request.misses.note_prefill(answer, usage)
         return params
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
-        self._is_delivered = is_confirmed
-        if self._run.destination:  # A move that an audit has requested counts against no pair.
+        if is_confirmed:
+            self._claim.note_delivered()
+        if self._run.position.destination:  # A move that an audit has requested counts against no pair.
             return
         if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
             self._monitors[self._decode].handoffs.note_end(
@@ -373,16 +320,18 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         """
         if self._monitors[self._decode].progressed_after >= self._decoding_since:
             return True
+        if not self._prefill_progress.has_kv:
+            return False
         sent = bodies.limit_to_one_token(self._body)
         harmless = (*bodies.RESPONSE_FIELDS, "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
-        return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
+        return all(name in sent or name in harmless or value is None for name, value in self._body.items())
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and self._request.is_stream and (refusal := self.ranks.find_refusal(self._decode, output)):
             raise refusal
         if not self._has_output and starts_with_error(output):
             return output  # vLLM checks sampling settings after status 200, and its connector then never sees the request.
-        self._has_decoded = True
+        self._prefill_progress.note_decode_output()
         if self._is_resumed and not self._has_output and self._request.response_id:
             self._backend.note_response_owner(self._request.response_id, self._decode)
         if not self._has_output and self._params:
@@ -394,17 +343,16 @@ class VllmAttempt(ProxyAttempt[Monitor]):
                 self._note_handoff(None)
         if self._report:
             await self._collect_report(output, last=last)
-        if self._is_prefilling:
+        if self._prefill_progress.is_awaited:
             has_final_usage = b'"usage"' in output and (last or ends_generation(self._call.path, output))
             if has_final_usage or has_cache_counts(output):
                 self._feedback.is_holding_output = True
-                await wait_for_event(self._prefilled, _USAGE_WAIT_SECONDS)
+                await self._prefill_progress.wait()
                 self._feedback.is_holding_output = False
-                self._is_prefilling = False
         elif not self._has_output:
-            self._held = None  # Output that starts after prefill has finished shows that decode has dealt with the KV.
-            if not self._other_samples:
-                self._moving.clear()
+            self._claim.note_consumed()  # Output that starts after prefill has finished shows that decode has dealt with the KV.
+            if self._moving_kv:
+                self._moving_kv.note_output()
         return output
 
     async def _report_crash(self, part: Part, crash: EngineCrashedError) -> InternalError:
@@ -422,24 +370,6 @@ def get_origin_headers(move: Move | None) -> dict[str, str]:
     if move is None or not isinstance(move.attempt, VllmAttempt):
         return {}
     return move.attempt.ranks.get_headers(move.pair.decode.name)
-
-
-def _name_transfer(monitor: Monitor) -> dict[str, Any] | None:
-    """Return parameters that can release the prompt's KV even if the prefill response is lost, or None if none are known."""
-    addresses = [address for each in monitor.connectors for address in each]
-    if node := monitor.instance.node:
-        addresses = [node.control, *addresses]
-    if not addresses:
-        return None
-    name = secrets.token_hex(12)
-    (host, _, port) = addresses[0].rpartition(":")
-    place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
-    return {"transfer_id": name, "remote_request_id": name, **place}
-
-
-async def _linger(sending: asyncio.Task[dict[str, Any]]) -> None:
-    await asyncio.wait({sending}, timeout=_LINGER_SECONDS)
-    sending.cancel()
 
 
 def _retrieve_error(sending: asyncio.Task[dict[str, Any]]) -> None:

@@ -45,7 +45,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
     @property
     def origin_headers(self) -> dict[str, str]:
         """The headers that select the rank on which a moving request runs."""
-        return get_origin_headers(self.run.current_move)
+        return get_origin_headers(self.run.position.move)
 
     async def prepare(self) -> Demand:
         path, body = self._describe_prompt()
@@ -79,11 +79,11 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         return "/inference/v1/generate", {"token_ids": token_ids, "cache_salt": call.body.get("cache_salt")}
 
     def _create_attempt(self, pair: Pair) -> VllmAttempt:
-        had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
+        had_choice = (flight := self.run.position.feedback.flight) is not None and flight.had_prefills
         reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
         if flight and flight.decode.is_isolated:
             reason = "no_prefill_server"
-        if not self.run.is_moving:
+        if not self.run.position.is_moving:
             self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
         attempt = VllmAttempt(self, self._backend, pair)
         # A batch gets no rank, because vLLM spreads its prompts over the ranks itself.

@@ -68,7 +68,8 @@ class Rig:
 
     def start(self, path="/v1/completions", size=0, prompt_tokens=0, cached_tokens=None, pair="pair", refusal=None):
         call = SimpleNamespace(path=path, size=size, audit=None)
-        run = SimpleNamespace(pair=pair, prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
+        stats = SimpleNamespace(prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
+        run = SimpleNamespace(position=SimpleNamespace(pair=pair), stats=stats)
         request = SimpleNamespace(call=call, run=run, refusal=refusal)
         self.sampler.start(request)
         return request

@@ -150,7 +150,7 @@ def move_for_a_duty_recomputes(*_):
     return True
 
 
-@_replaces("router.request.dispatch.Run.move", "wrong count")
+@_replaces("router.request.run.Run.move", "wrong count")
 def move_for_a_duty_counts_as_a_drain(original, run, target, offer=None, seconds=0.0, **_):
     return original(run, target, offer, seconds)
 
@@ -160,8 +160,8 @@ def refused_move_for_a_duty_is_repeated(*_):
     return False
 
 
-@_replaces("router.request.dispatch.Run._restore_source", "lost|cut answer|stuck")
-def failed_move_for_a_duty_drops_its_source(original, run, error):
-    if run.current_move.is_optional:
-        run._steps.cancel_held()
-    original(run, error)
+@_replaces("router.request.moving.restore_source", "lost|cut answer|stuck")
+def failed_move_for_a_duty_drops_its_source(original, record, error):
+    if record.position.move.is_optional:
+        record.tasks.cancel_held()
+    return original(record, error)

@@ -21,7 +21,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.aborts.names import Names, find_stem
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.request.dispatch import Run
+from kvferry.router.request.run import Run
 
 MAX_IDS = 16_384
 """The most IDs in one call."""
@@ -181,7 +181,7 @@ class AbortTracker:
     async def _try_sending(self, request: OpenRequest) -> bool:
         if not request.named:  # Repeating an abort of all requests would hit later ones.
             return True
-        if pair := request.run.pair:
+        if pair := request.run.position.pair:
             with contextlib.suppress(TimeoutError, KvferryError):
                 async with running_timeout(CALL_SECONDS):
                     return await self._send(pair.decode.name, sorted(request.named), request.headers)

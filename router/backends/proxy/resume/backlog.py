@@ -10,8 +10,8 @@ from typing import Any
 from kvferry.router.api.sse import Batch
 from kvferry.router.backends.proxy.endings import has_last_event
 from kvferry.router.backends.proxy.resume.trail import split_withheld
-from kvferry.router.request.dispatch import Run
 from kvferry.router.request.move import Move
+from kvferry.router.request.run import Run
 
 
 class Backlog:

@@ -19,9 +19,9 @@ from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
 from kvferry.router.backends.proxy.resume.rebalancing import Rebalancer
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.request.dispatch import Run
 from kvferry.router.request.failover import cannot_continue
 from kvferry.router.request.move import Move
+from kvferry.router.request.run import Run
 
 __all__ = ["Movable", "Mover", "has_media_url"]
 
@@ -76,10 +76,10 @@ class Mover:
     async def move_one(self, run: Run[Any]) -> Move | None:
         """Move a run to its ``destination``, although its instance stays. Return the ended move, or None if none could start."""
         attempt = next((each for each in self._attempts if each.run is run), None)
-        if attempt is None or attempt.is_asking or run.destination is None:
+        if attempt is None or attempt.is_asking or run.position.destination is None:
             return None
         attempt.is_asking = True
-        target = run.destination.decode.name
+        target = run.position.destination.decode.name
         attempt.tried[target] = _TRIES_PER_BACKOFF  # No client waits, so the target gets the longest time.
         return await self._move(attempt, target, num_reserved=0)
 
@@ -128,7 +128,7 @@ class Mover:
             return None
         seconds = compute_delay(attempt.tried.get(target, 0) + 1, _FIRST_MOVE_SECONDS, _MAX_MOVE_SECONDS)
         run.move(target, offer, seconds)
-        if (move := run.current_move) is None:
+        if (move := run.position.move) is None:
             return None
         await self._handover.supervise(attempt, target, move)
         return move
@@ -138,14 +138,14 @@ class Mover:
         with contextlib.suppress(TimeoutError):
             async with running_timeout(_CATCH_UP_SECONDS):
                 while attempt in self._attempts:
-                    attempt.run.recall()
+                    attempt.run.progress.recall()
                     if attempt.trail.read_last().num_output_tokens >= num_tokens:
                         return
                     await asyncio.sleep(_POLL_SECONDS)
 
     def _list_targets(self, attempt: Movable, *, needs_output: bool) -> list[str]:
         """Return where an attempt can go now, best first. One that does not stream shows its output only in a snapshot."""
-        attempt.run.recall()
+        attempt.run.progress.recall()
         trail = attempt.trail
         if not attempt.run.may_move or trail.obstacle or (needs_output and not trail.read_last().num_output_tokens):
             return []
@@ -165,7 +165,7 @@ class Mover:
 
         Staying is safe, so an instance that announces other weights is not worth the pause of a try.
         """
-        if destination := attempt.run.destination:
+        if destination := attempt.run.position.destination:
             return [destination.decode.name] if destination.decode.name in self._cluster.registry.records else []
         if (origin := self._monitors.get(attempt.name)) is None or attempt.name not in self._leaving:
             return []

@@ -131,7 +131,7 @@ class Rebalancer:
             may_start = has_output and self._can_send(source) and not self._is_draining()
             target = self._choose_target(source, targets, attempt) if may_start else None
             if target and attempt.run.move(target.instance.name, seconds=_MOVE_SECONDS, is_optional=True):
-                move = attempt.run.current_move
+                move = attempt.run.position.move
         finally:
             attempt.is_asking = move is not None
         if move is None:
@@ -192,7 +192,7 @@ class Rebalancer:
             return False
         if attempt.must_stay is None:
             attempt.must_stay = has_media_url(attempt.body)
-        run.recall()
+        run.progress.recall()
         trail = attempt.trail
         # The trail of a slow client is behind, and the target would have to generate the difference again.
         if attempt.is_stream and not (run.is_flowing and trail.read_last().num_output_tokens):

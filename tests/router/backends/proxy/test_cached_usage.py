@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvferry.router.backends.proxy.relay import _record_usage
+from kvferry.router.request.stats import RequestStats
 
 
 def build_messages_usage(num_plain, num_read, num_written):
@@ -22,6 +23,6 @@ def build_messages_usage(num_plain, num_read, num_written):
     ],
 )
 def test_cached_token_count_in_usage_is_replaced_by_that_of_prefill_on_every_api(reported, expected):
-    run = SimpleNamespace(cached_tokens=64, prompt_tokens=0, completion_tokens=0)
+    run = SimpleNamespace(stats=RequestStats(cached_tokens=64))
     _record_usage(SimpleNamespace(run=run, prefill_usage={"input_tokens": 100}), reported)
     assert reported == expected

@@ -164,16 +164,16 @@ async def test_relayed_tokens_postpone_the_idle_timeout_and_silence_does_not():
     async with start() as stream:
         [run] = [exchange.run for exchange in stream.cluster.router._admission.running]
         await stream.step(1)
-        run.last_token_at -= 1000  # As if the loop had last seen a token long ago.
+        run.progress.last_token_at -= 1000  # As if the loop had last seen a token long ago.
         await stream.step(1)
-        run._timer.cancel()
-        run._check_timeout()
-        assert run.seconds_left() > 100
+        run.timeout.cancel()
+        run.timeout._check(run._driver._expire)
+        assert run.timeout.seconds_left() > 100
         stream.write(stream.events.pop(0))
         await asyncio.to_thread(stream.read)
         await stream.wait_for_loan()
-        run._idle_seconds = 0.0
-        run._check_timeout()
+        run.timeout.idle_seconds = 0.0
+        run.timeout._check(run._driver._expire)
         assert (await stream.read_rest())[-1]["error"]["code"] == "deadline_exceeded"
 
 

@@ -159,7 +159,7 @@ async def test_tokens_after_a_stop_string_are_not_counted(nodes: list[FakeNode],
         run = backend.create_run(job, lambda: TextStream(tokenizer.decode, job.stops))
         async for _ in run.pieces():
             await eventually(lambda: nodes[1].given_out and not nodes[1].decoding, "decode has ended")
-        assert run.completion_tokens == count
+        assert run.stats.completion_tokens == count
 
 
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])

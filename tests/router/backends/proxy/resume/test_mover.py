@@ -65,8 +65,8 @@ class FakeRun:
         self.relayed = relayed
         self.may_move = True
         self.awaits_handoff = False
-        self.destination = None
-        self.current_move = None
+        self.position = SimpleNamespace(destination=None, move=None)
+        self.progress = SimpleNamespace(recall=self.recall)
         self.moves = []
 
     @property
@@ -78,17 +78,17 @@ class FakeRun:
         self.relayed = b""
 
     def move(self, target, offer, seconds):
-        self.current_move = Move(None, None, None, target, offer, seconds)
-        self.moves.append(self.current_move)
+        self.position.move = Move(None, None, None, target, offer, seconds)
+        self.moves.append(self.position.move)
 
     def stay(self, error):
-        self.current_move.has_stayed = True
-        self.current_move.error = error
+        self.position.move.has_stayed = True
+        self.position.move.error = error
         self.take_over()
 
     def take_over(self):
-        self.current_move.ended.set_result(None)
-        self.current_move = None
+        self.position.move.ended.set_result(None)
+        self.position.move = None
 
 
 class Fleet:
@@ -249,7 +249,7 @@ def test_refused_migration_alternates_between_targets_with_growing_backoff_and_t
     tries = []
     for second in range(25):
         fleet.sweep()
-        if move := run.current_move:
+        if move := run.position.move:
             tries.append((second, move.target, move.seconds))
             run.stay(REFUSAL)
         fleet.wait(1)
@@ -350,7 +350,7 @@ def test_explicitly_requested_migration_runs_once_to_the_given_instance_with_the
     fleet.add_request()
     run = fleet.add_request().run
     assert fleet.loop.run_until_complete(fleet.mover.move_one(run)) is None
-    run.destination = Pair(fleet.b.instance, fleet.b.instance)
+    run.position.destination = Pair(fleet.b.instance, fleet.b.instance)
     task = fleet.loop.create_task(fleet.mover.move_one(run))
     assert fleet.loop.run_until_complete(fleet.mover.move_one(run)) is None
     run.take_over()

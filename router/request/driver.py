@@ -1,0 +1,183 @@
+"""Feeds a request's events to its state machine, and executes the commands through a backend."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import assert_never
+
+import msgspec
+
+from kvferry.errors import KvferryError
+from kvferry.router.backends.base import Request
+from kvferry.router.request import moving, outcomes, steps
+from kvferry.router.request.failover import explain_failure
+from kvferry.router.request.lifecycle import State
+from kvferry.router.request.placement import start_attempt
+from kvferry.router.request.record import RunRecord
+from kvferry.router.request.stalls import StallHandler
+from kvferry.router.request.step_runner import Work, run_step
+from kvferry.router.request.step_tasks import Step
+from kvferry.router.request.steps import Part
+from kvferry.router.request.timeout import RequestTimeout
+
+# Events that only advance the request to its next step. They carry no output for the client, so they go straight to the state
+# machine without the bookkeeping that output needs.
+_HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
+
+
+class Driver:
+    """Drives the state machine of one request until it ends, and then calls ``on_end``."""
+
+    def __init__(self, record: RunRecord, request: Request, timeout: RequestTimeout, on_end: Callable[[], None]) -> None:
+        self._record = record
+        self._request = request
+        self._timeout = timeout
+        self._on_end = on_end
+        self._stalls = StallHandler(record, request)
+        self._has_reported_success = False  # Of the current attempt.
+
+    def start(self) -> None:
+        self._timeout.start(self._expire)
+        self._execute(self._record.machine.start())
+
+    def report(self, event: steps.RequestEvent, output: object = None) -> None:
+        """Account for an event of one of the request's steps, and handle it."""
+        record = self._record
+        if type(event) in _HAND_OVERS:
+            self._execute(record.machine.handle(event, record.now()))
+            return
+        record.permit.note_event(event)
+        record.position.feedback.note_event(event, output, record.stats.cached_tokens, record.stats.report)
+        if output is None:
+            outcomes.report_handoff(record, event)
+        else:
+            record.progress.note_output(record.now(), has_token=not isinstance(event, steps.Decoded) or event.has_token)
+            if not self._has_reported_success and isinstance(event, steps.Decoded):
+                self._has_reported_success = True
+                outcomes.report_success(record)
+            if record.position.move:
+                self.take_over()
+            record.failures.close_interruption("resumed")
+        self.handle(event, output)
+
+    def handle(self, event: steps.RequestEvent, output: object = None) -> None:
+        """Pass an event to the state machine, and execute its commands."""
+        record = self._record
+        record.progress.recall()
+        if isinstance(event, steps.Failed) and record.machine.is_mid_stream and record.rules.max_failovers:
+            self._fail_over(event)
+        else:
+            self._execute(record.machine.handle(event, record.now()), output)
+
+    def take_over(self) -> None:
+        record = self._record
+        if record.position.move and record.machine.state is State.DECODING:
+            self.handle(moving.complete(record, record.position.move))
+
+    def leave_stalled(self, name: str, error: KvferryError) -> None:
+        if event := self._stalls.leave(name, error):
+            self.handle(event)
+
+    def _expire(self) -> None:
+        self.handle(steps.DeadlinePassed())
+
+    def _fail_over(self, event: steps.Failed) -> None:
+        """Handle a failure that occurs after the response has started streaming to the client.
+
+        If the last token was already generated, the router finishes the response itself. Otherwise it resumes the request on
+        another instance or, if that is impossible, ends the stream with an error that says why.
+        """
+        record = self._record
+        if event.part is Part.DECODE and (ending := self._request.build_ending()) is not None:
+            outcomes.report_failure(record, event.part, event.error)
+            record.failures.count_failover("completed")
+            self.handle(steps.Decoded(last=True), ending)
+            return
+        obstacle = self._request.find_failover_obstacle()
+        commands = record.machine.handle(msgspec.structs.replace(event, resumable=obstacle is None), record.now())
+        if commands and isinstance(commands[-1], steps.End):
+            record.failures.count_failover("unsupported" if obstacle else "failed")
+            if obstacle is None and record.machine.num_failovers >= record.rules.max_failovers:
+                obstacle = "the stream has reached --max-failovers"
+            commands[-1] = steps.End(explain_failure(event.error, obstacle) if obstacle else event.error)
+        self._execute(commands)
+
+    def _execute(self, commands: list[steps.Command], output: object = None) -> None:
+        record = self._record
+        for command in commands:
+            match command:
+                case steps.Emit():
+                    assert output is not None  # noqa: S101 - Emit follows an event with output
+                    record.queue.items.append(output)
+                    if record.rules.streams:
+                        record.queue.readable.set()
+                case steps.Choose():
+                    self._start_step(Part.CHOICE, partial(start_attempt, record, self._request, self._timeout))
+                case steps.StartPrefill():
+                    self._start_step(Part.PREFILL, record.position.get_attempt().prefill, steps.Closed(Part.PREFILL))
+                case steps.StartDecode():
+                    self._start_step(Part.DECODE, record.position.get_attempt().decode, steps.Closed(Part.DECODE))
+                case steps.Cancel():
+                    record.tasks.cancel(command.part)
+                case steps.End():
+                    self._end(command.error)
+                case steps.OpenGrant():
+                    self._start_step(Part.GRANT, record.position.get_attempt().reserve, steps.Granted())
+                case steps.StartTimer():
+                    self._start_step(Part.CHOICE, partial(asyncio.sleep, command.seconds), steps.TimerFired())
+                case steps.Revoke():
+                    record.position.get_attempt().abort(command.why)
+                case steps.Blame():
+                    outcomes.report_failure(record, command.part, command.error)
+                case steps.Retry():
+                    self._prepare_retry(command)
+                case steps.Resume():
+                    moving.hold_source(record)
+                    self._end_attempt()
+                    self._request.resume()
+                case steps.ReleaseSource():
+                    moving.release_source(record)
+                case steps.RestoreSource():
+                    self._end_attempt()
+                    move = moving.restore_source(record, command.error)
+                    self._stalls.note_stay(move)
+                case _:
+                    assert_never(command)
+
+    def _start_step(self, part: Part, work: Work, done: steps.RequestEvent | None = None) -> None:
+        self._record.tasks.start(Step(part, partial(run_step, self._record, part, work, done), self.report))
+
+    def _prepare_retry(self, retry: steps.Retry) -> None:
+        record = self._record
+        pair = record.position.pair
+        outcomes.report_retry(record, retry.part, retry.error)
+        self._end_attempt()
+        record.stats.discard_attempt(keeps_output=record.machine.num_failovers > 0)
+        if retry.resumes and pair is not None:
+            self._request.resume()
+            # The response is lost if no instance accepts it, so those that refused it earlier become candidates again.
+            record.failures.forget_refusals()
+            record.failures.interrupt(pair, retry.error, record.timeline.begin("failover", record.progress.last_token_at))
+        if not record.rules.streams:  # The client has seen none of the failed attempt's output.
+            record.progress.start_over()
+            record.queue.items.clear()
+
+    def _end_attempt(self, *, is_complete: bool = False) -> None:
+        record = self._record
+        self._has_reported_success = False
+        record.progress.end_attempt()
+        record.tasks.cancel_all()
+        record.position.end_attempt(is_complete=is_complete)
+
+    def _end(self, cause: KvferryError | None) -> None:
+        record = self._record
+        outcomes.report_end(record, cause, self._timeout.idle_seconds)
+        error = record.failures.explain_end(cause, record.position.pair) if cause else None
+        self._end_attempt(is_complete=error is None)
+        record.position.close()
+        record.permit.release()
+        self._timeout.cancel()
+        record.queue.close(error)
+        self._on_end()

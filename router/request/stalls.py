@@ -1,0 +1,71 @@
+"""Decides what a request does when one of its instances is reported hung or down."""
+
+from __future__ import annotations
+
+from kvferry.errors import KvferryError, Reason
+from kvferry.router.backends.base import Request
+from kvferry.router.fleet.blame import StoppingError
+from kvferry.router.request import moving, outcomes, steps
+from kvferry.router.request.move import Move
+from kvferry.router.request.record import RunRecord
+from kvferry.router.request.request_failures import locate_error
+from kvferry.router.request.steps import Part
+
+# A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
+# is left to finish.
+_LOST_SECONDS = 2.0
+
+
+class StallHandler:
+    """Takes one request off stalled instances. It leaves a hung one only once, because it may itself be what hangs engines."""
+
+    def __init__(self, record: RunRecord, request: Request) -> None:
+        self._record = record
+        self._request = request
+        self._has_left_hung = False
+
+    def leave(self, name: str, error: KvferryError) -> steps.RequestEvent | None:
+        """Return the event that takes the request off the instance ``name``, or None if it goes on as it is."""
+        record = self._record
+        position = record.position
+        part = position.feedback.find_part(name)
+        if part is None or position.demand is None:
+            return None
+        if position.origin:  # The target of a move has stalled, and its source still works.
+            return steps.Stayed(error)
+        is_down = isinstance(error, StoppingError)
+        if (self._has_left_hung and not is_down) or position.demand.only:
+            return None
+
+        record.progress.recall()
+        error = locate_error(error, part, position.pair)
+        streaming_from = position.pair.decode if position.pair and record.machine.is_mid_stream else None
+        if streaming_from and is_down and part is Part.DECODE:
+            return steps.Failed(part, error) if self._is_stream_lost() else None
+        if streaming_from and not self._may_fail_over(part):
+            return None
+        if not record.failures.has_alternative(position.demand, name, streaming_from):
+            return None
+
+        self._has_left_hung |= not is_down
+        if streaming_from and streaming_from.can_prove:
+            # Keep the request running until another instance has taken over. The others may refuse it, and this one may recover.
+            outcomes.report_failure(record, part, error)
+            return moving.start_failover(record, error)
+        return steps.Failed(part, error)
+
+    def note_stay(self, move: Move) -> None:
+        """Allow another try if a move off a hung instance was called off, or found no instance that would run the request."""
+        if move.target is not None:
+            return
+        if move.error is None or move.error.reason is Reason.NO_WORKERS or self._record.failures.was_refused:
+            self._has_left_hung = False
+
+    def _is_stream_lost(self) -> bool:
+        record = self._record
+        silent_seconds = record.cluster.running.count_running(record.progress.last_token_at)
+        return silent_seconds >= _LOST_SECONDS and not record.queue.items
+
+    def _may_fail_over(self, part: Part) -> bool:
+        has_failovers_left = self._record.machine.num_failovers < self._record.rules.max_failovers
+        return part is Part.DECODE and has_failovers_left and not self._request.find_failover_obstacle()
