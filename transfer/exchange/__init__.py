@@ -16,5 +16,6 @@ test pattern.
 Each side has a state machine without I/O: ``offers`` matches requests with a prefill rank's offers, after ``reading`` has located
 the requested pages and ``sources`` has chosen how to read them. ``fills`` tracks a decode rank's grants. The ``driver`` executes
 the commands of both, under the lock in ``serial``, on whichever thread delivers an event. ``direct`` has the rules of the direct
-paths, and ``loans`` replaces kvferry's own transfers when the decode rank reads by NIXL.
+paths, and ``loans`` replaces kvferry's own transfers when the decode rank reads by NIXL. ``serving`` has the parts of
+``offers``.
 """

@@ -269,8 +269,8 @@ class Exchange:
         if order.path is DevicePath.RDMA and report is not None:
             report = dataclasses.replace(report, path=Path.RDMA_DIRECT)
         # Do not report success if the prefill rank has withdrawn this KV during the transfer. The rank may already have reused
-        # the blocks, so the sent data could be wrong. A negative ``order.key`` marks a test transfer, which needs no check.
-        if order.call in self._pushes and order.key > 0 and self._rank.is_revoked(order.key):
+        # the blocks, so the sent data could be wrong.
+        if order.call in self._pushes and not order.is_probe and self._rank.is_revoked(order.key):
             why = "the prefill rank withdrew it while it was being sent"
             self._step_offers(Withdraw(order.key, make_refusal(order.ticket.grant.request, why)))
         if self._pushes.pop(order.call, None) is not None and error is not None and order.from_device:

@@ -98,7 +98,7 @@ class Loans:
         except KvferryError as error:
             lending.abort(error)
         else:
-            description = exposed.description if order.key < 0 else b""
+            description = exposed.description if order.is_probe else b""
             is_by_token = layout.block_tokens != ticket.layout.block_tokens and has_token_rows(ticket.fingerprint)
             blocks = tuple(order.blocks)
             loan = Loan(key, exposed.token, blocks, grant.cached_tokens, grant.tokens, description, is_by_token=is_by_token)

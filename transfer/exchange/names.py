@@ -63,7 +63,7 @@ class Names:
     def end(self, name: RequestId, *, blocks_offers: bool) -> list[Expected]:
         self._notes.pop(name, None)
         _put_bounded(self._ended, name, blocks_offers)
-        return self._answer(name)
+        return self._answer(name) if self._expected else []
 
     def add_note(self, name: RequestId, note: bytes) -> list[Expected]:
         if name not in self._ended and name not in self._notes:

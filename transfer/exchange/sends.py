@@ -100,7 +100,8 @@ class Respond(Struct, frozen=True):
 class StartPush(Struct, frozen=True):
     """Command to send KV from the local ``blocks`` to the receiver and destination blocks that ``ticket`` names.
 
-    ``num_layers`` leading layers are ready so far. ``key`` is the prefill rank's ID for the prompt.
+    ``num_layers`` leading layers are ready so far. ``key`` is the prefill rank's ID for the prompt. With ``is_probe``, the
+    blocks hold a test pattern instead, and ``key`` means nothing.
     """
 
     call: int
@@ -113,6 +114,7 @@ class StartPush(Struct, frozen=True):
     from_device: bool
     path: DevicePath = DevicePath.STAGED
     view: int = 0
+    is_probe: bool = False
 
 
 class FeedPush(Struct, frozen=True):

@@ -31,7 +31,8 @@ class Tally(Struct):
     def end(self, report: HandoffReport | None, now: float) -> None:
         self.num_active -= 1
         self.busy_seconds += 0.0 if self.num_active else now
-        self.reports += [report] if report else []
+        if report:
+            self.reports.append(report)
 
 
 def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, max_seconds: float = 1e12) -> HandoffReport:

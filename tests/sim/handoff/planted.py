@@ -15,8 +15,10 @@ from kvferry.transfer.exchange.fills import FillState, FillTable
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Answer, Resident
 from kvferry.transfer.exchange.names import Names
-from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.pages import PageTable
+from kvferry.transfer.exchange.serving.reporting import Reporter
+from kvferry.transfer.exchange.serving.suppliers import BlockSupplier
+from kvferry.transfer.exchange.serving.watches import Watches
 from kvferry.transfer.grants.arrivals import Arrivals
 from kvferry.transfer.send.block_sends import BlockPlanner
 from kvferry.types import DevicePath
@@ -131,11 +133,11 @@ def large_lease_waits(_, slots):
     return slots.num_slots
 
 
-@_replaces(OfferTable, "_stage_ahead", "wrong KV")
-def staged_ahead_from_the_cursor(original, table, send, offer, ticket):
+@_replaces(BlockSupplier, "_stage_ahead", "wrong KV")
+def staged_ahead_from_the_cursor(original, supplier, send, offer, ticket):
     end = send.end
     send.end = send.cursor
-    original(table, send, offer, ticket)
+    original(supplier, send, offer, ticket)
     if send.ahead and (num_tokens := send.ahead.end - send.cursor) and end + num_tokens <= ticket.grant.tokens:
         send.ahead.end = end + num_tokens
     send.end = end
@@ -167,21 +169,21 @@ def declined_prefill_returns(original, names, name, *, is_unique, **_):
     return original(names, name, is_unique=is_unique)
 
 
-@_replaces(OfferTable, "_promise", "a receive lease waits for a prefill step")
-def promise_outlives_preemption(original, table, send, offer):
-    original(table, send, offer)
+@_replaces(Watches, "promise", "a receive lease waits for a prefill step")
+def promise_outlives_preemption(original, watches, send, offer):
+    original(watches, send, offer)
     offer.has_readers = bool(offer.sends or offer.requested)
 
 
 @_replaces(Exchange, "_end_push", "GPUDirect is suspended")
 def withdrawal_blames_the_device(original, exchange, order, report, error):
-    if error is None and exchange._rank.is_revoked(order.key):
+    if error is None and not order.is_probe and exchange._rank.is_revoked(order.key):
         exchange._pushes.pop(order.call, None)
         error = reading.make_refusal(order.ticket.grant.request, "it was withdrawn")
     original(exchange, order, report, error)
 
 
-@_replaces(OfferTable, "_explain", "slow path .* was not reported")
+@_replaces(Reporter, "_explain", "slow path .* was not reported")
 def silent_fallback(*_):
     return ""
 

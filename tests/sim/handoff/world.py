@@ -124,13 +124,13 @@ class World:
             if (
                 isinstance(command, StartPush)
                 and command.path is not DevicePath.STAGED
-                and (command.key > 0 or self.outages.mid_transfer)
+                and (not command.is_probe or self.outages.mid_transfer)
             ):
                 self._disturb(spec, self._find_spec(command.ticket.target))
-        if table._device_failures and spec.direct is Direct.ON and plan.only_delays:
+        if table._device_failures.by_peer and spec.direct is Direct.ON and plan.only_delays:
             Violation("GPUDirect is suspended although no link has failed")
         if plan.is_healthy and spec.reach is Reach.CHANNEL:  # A released sidecar promises only for rank 0.
-            for send in table._sends.values():
+            for send in table._requests.by_call.values():
                 if send.request.early and send.request.num_segments and _needs_prefill_step(send):
                     Violation("a receive lease waits for a prefill step")
 

@@ -9,7 +9,7 @@ from unittest import mock
 import msgspec
 
 from kvferry.transfer import prompt_keys
-from kvferry.transfer.exchange.offers import OfferTable
+from kvferry.transfer.exchange.serving.deliveries import Deliveries
 from kvferry.workers.vllm import scheduler_side
 from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.compat import first_token
@@ -254,7 +254,7 @@ def first_token_is_not_in_the_trail(*_):
     return {}
 
 
-@_replaces(OfferTable, "_serve", "samples its first token again")
-def first_token_is_not_awaited(original, table, send, offer, ticket):
+@_replaces(Deliveries, "_confirm", "samples its first token again")
+def first_token_is_not_awaited(original, deliveries, send, offer, ticket):
     offer.terms = msgspec.structs.replace(offer.terms, awaits_metadata=bool(offer.metadata))
-    original(table, send, offer, ticket)
+    original(deliveries, send, offer, ticket)

@@ -1,0 +1,61 @@
+"""When the prefill sidecar ends a hand-off, and what it keeps from its rank. tests/sim/handoff covers the orders of events."""
+
+import pytest
+
+from kvferry.errors import PeerUnavailableError
+from kvferry.handoff import Grant, Ticket
+from kvferry.transfer.exchange import messages as m
+from kvferry.transfer.exchange.actions import Finish, Send
+from kvferry.transfer.exchange.offers import OfferTable
+from kvferry.transfer.exchange.sends import PushEnded, Respond
+from kvferry.transfer.exchange.serving.completion import find_share
+from kvferry.types import DevicePath
+from tests.kvstore.daemon.handoff.test_outgoing import GRANT, LAYOUT, REPORT, TICKET
+
+
+def open_table(key):
+    table = OfferTable(TICKET.target, LAYOUT, 0)
+    table.handle(m.Offer(key, "prompt", (1,)), 0)
+    table.handle(m.Pages(key, 0, 1, m.PageState.READY, (0,)), 0)
+    return table
+
+
+@pytest.mark.parametrize("num_readers", [1, 6, 7, 10])
+def test_kv_is_released_with_its_last_reader(num_readers):
+    table = open_table(key=1)
+    for reader in range(num_readers):
+        assert table.has_offer("prompt")
+        request = m.Request("prompt", m.Action.FINISH, reader=reader, num_readers=num_readers)
+        commands = table.handle(Finish(reader, request), 0)
+    assert commands[-1] == m.Released(1)
+    assert table.is_empty
+
+
+def test_the_smallest_missing_share_keeps_a_handoff_open():
+    num_readers = 1000
+    request = m.Request("prompt", num_blocks=m.MAX_BLOCKS)
+    served = find_share(request, m.MAX_BLOCKS - 1, num_readers)
+    for reader in range(1, num_readers):
+        served += find_share(m.Request("prompt", num_blocks=reader), reader, num_readers)
+    assert not served.is_whole
+    assert (served + find_share(request, 1, num_readers)).is_whole
+
+
+@pytest.mark.parametrize("key", [-1, 0, 1])
+@pytest.mark.parametrize("error", [None, PeerUnavailableError("the link is down")])
+def test_a_probe_is_hidden_from_the_rank_and_leaves_its_offers_alone(key, error):
+    table = open_table(key)
+    table.handle(m.Exposed(token=7, paths=(DevicePath.RDMA,), spare=3), 0)
+    grant = Grant(GRANT.grant, GRANT.epoch, "probe", (0,), tokens=LAYOUT.block_tokens, cached_tokens=0)
+    ticket = Ticket(grant, TICKET.target, TICKET.endpoint, LAYOUT, TICKET.fingerprint)
+    request = m.Request("probe", block_tokens=LAYOUT.block_tokens, num_blocks=1, path=DevicePath.RDMA, is_probe=True)
+
+    [push] = table.handle(Send(1, request, ticket), 0)
+    assert push.is_probe
+    assert push.blocks == [3]
+    [released] = table.handle(m.Withdraw(key), 0)
+    assert released.key == key
+    [response] = table.handle(PushEnded(1, REPORT, error), 0)
+    assert isinstance(response, Respond)
+    assert response.answer.error is error
+    assert table.is_empty

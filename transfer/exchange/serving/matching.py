@@ -1,0 +1,160 @@
+"""Joins the requests of decode ranks with the prefill rank's offers, whichever of the two arrives first."""
+
+from __future__ import annotations
+
+from kvferry.errors import (
+    KvferryError,
+    OverloadedError,
+)
+from kvferry.handoff import Ticket
+from kvferry.layout import Layout
+from kvferry.transfer.exchange import messages as m
+from kvferry.transfer.exchange.actions import AwaitStart, Finish, Wait, Watch
+from kvferry.transfer.exchange.kinds import POLICIES
+from kvferry.transfer.exchange.messages import Answer, Kind, PageState, Request
+from kvferry.transfer.exchange.names import Names
+from kvferry.transfer.exchange.reading import WHERE, locate, make_refusal
+from kvferry.transfer.exchange.sends import (
+    FeedPush,
+    SendState,
+)
+from kvferry.transfer.exchange.serving.book import OfferBook
+from kvferry.transfer.exchange.serving.completion import Share
+from kvferry.transfer.exchange.serving.deliveries import Deliveries
+from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequests
+from kvferry.transfer.exchange.serving.watches import Watches
+from kvferry.types import RequestId
+
+
+class Matcher:
+    """Admits requests, checks each against its offer, and passes it to what serves its action."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        outbox: Outbox,
+        *,
+        can_stage: bool,
+        names: Names,
+        book: OfferBook,
+        requests: OpenRequests,
+        deliveries: Deliveries,
+    ) -> None:
+        self._layout = layout
+        self._outbox = outbox
+        self._can_stage = can_stage
+        self._names = names
+        self._book = book
+        self._requests = requests
+        self._deliveries = deliveries
+        self._watches = Watches(layout, outbox, requests)
+
+    def admit(self, action: Wait, ticket: Ticket | None = None) -> None:
+        """Match a request with its offer, queue it until the prefill starts, or refuse it."""
+        request = action.request
+        name = request.name
+        if (offer := self._book.by_name.get(name)) is None:
+            self.pass_note(request.kind, name, request.note)
+        if len(self._requests.by_call) >= MAX_REQUESTS:
+            what = f"{MAX_REQUESTS} hand-off requests are in flight"
+            self._requests.refuse(action, OverloadedError(what, where=WHERE, hint="Retry later."))
+        elif offer is None and (not request.early or self._names.has_ended(name)):
+            self._requests.refuse(action, POLICIES[request.kind].explain_end(name, self._names.get_cause(name)))
+        else:
+            send = self._requests.add(action, ticket)
+            if offer is None:
+                self._requests.queue(send)
+            else:
+                self._match(send, offer)
+
+    def pass_note(self, kind: Kind, name: RequestId, note: bytes) -> None:
+        """Keep a decode rank's note for a prefill rank that has not made its offer yet."""
+        if POLICIES[kind].has_notes and name not in self._book.by_name:
+            self._outbox.commands += self._names.add_note(name, note)
+
+    def add_offer(self, terms: m.Offer, *, is_probe: bool = False) -> OfferRecord | None:
+        """Open an offer, and match the requests that wait for it. Return None if its hand-off has been cancelled."""
+        offer = self._book.open(terms, is_probe=is_probe)
+        if offer is not None and terms.name in self._requests.waiting:
+            for send in self._requests.list_waiting(terms.name):
+                if send.state is SendState.WAITING:  # An earlier one may have ended the hand-off, and failed the others.
+                    self._match(send, offer)
+        return offer
+
+    def advance_all(self, offer: OfferRecord) -> None:
+        """Serve the requests for an offer of which more has become ready."""
+        for send in list(offer.sends.values()):
+            if send.state is SendState.PUSHING and send.source is PageState.COMPUTING:
+                self._outbox.commands.append(FeedPush(send.call, offer.num_layers))
+            elif send.state is SendState.MATCHED:
+                self._advance(send, offer)
+
+    def _match(self, send: SendRecord, offer: OfferRecord) -> None:
+        ticket = send.ticket
+        if ticket is not None and (intrusion := _find_intrusion(offer, send.request)):
+            self._requests.fail(send, intrusion)  # The KV stays for the decode ranks that may read it.
+            return
+        self._requests.join(send, offer)
+        if isinstance(send.action, AwaitStart):
+            self._requests.finish(send, Answer())
+            return
+        # Preempting the prefill must now fail the hand-off instead of restarting it. This applies to a watch too, because its
+        # decode rank reserves host memory as blocks are promised.
+        offer.has_readers = True
+        try:
+            self._locate(send, offer)
+        except KvferryError as error:
+            self._book.reject(send, offer, error)
+            return
+        if offer.policy.has_cached_prefix and send.reading.cached:
+            self._skip_cached(send, offer)
+        self._advance(send, offer)
+        if ticket is not None and len(offer.sends) > 1 and offer.policy.has_cached_prefix:
+            self._watches.note_credit(send, offer, ticket)
+
+    def _locate(self, send: SendRecord, offer: OfferRecord) -> None:
+        """Find a request's tokens in its offer. Raises KvferryError if it is for other KV."""
+        request = send.request
+        ticket = send.ticket
+        terms = offer.terms
+        ours = self._layout.block_tokens
+        if ticket is not None:
+            offer.requested.add((request.reader, request.number))
+            send.cursor = ticket.grant.cached_tokens
+        if request.view:
+            offer.policy.require_same_kv(terms, request, ours, request.block_tokens, wants_kv=True)
+        elif ticket is not None and (request.is_redundant or _is_other_stage(self._layout, ticket.layout)):
+            send.cursor = ticket.grant.tokens  # This rank has nothing to send.
+            offer.pages.mark_served([] if request.number else [(0, sum(terms.lengths) * ours)])
+        else:
+            theirs = ticket.layout.block_tokens if ticket else request.block_tokens or ours
+            offer.policy.require_same_kv(terms, request, ours, theirs, wants_kv=ticket is not None)
+            send.reading = locate(terms, ours, request, ticket)
+
+    def _skip_cached(self, send: SendRecord, offer: OfferRecord) -> None:
+        """Spare the rank from staging, or from keeping staged, the blocks that the decode rank already has."""
+        if send.ticket is not None and not send.request.number:
+            offer.pages.mark_served(send.reading.cached)
+        if self._can_stage and not offer.is_watched and (unwanted := offer.pages.list_unpromised(send.reading.cached)):
+            self._book.watch_pages(offer, unwanted)
+
+    def _advance(self, send: SendRecord, offer: OfferRecord) -> None:
+        if send.ticket is not None:
+            self._deliveries.advance(send, offer, send.ticket)
+        elif isinstance(send.action, Watch):
+            self._watches.promise(send, offer)
+        elif isinstance(send.action, Finish) and offer.pages.is_promised:
+            self._requests.finish(send, Answer(metadata=offer.metadata))
+            self._book.count_served(offer, Share(1, offer.policy.count_readers(offer.terms, send.request)))
+
+
+def _find_intrusion(offer: OfferRecord, request: Request) -> KvferryError | None:
+    if request.kind is not offer.terms.kind:
+        return make_refusal(offer.terms.name, "one side is vLLM and the other is not")
+    return offer.policy.find_intrusion(offer.terms, request, offer.requested)
+
+
+def _is_other_stage(ours: Layout, theirs: Layout) -> bool:
+    is_disjoint = ours.first_layer >= theirs.first_layer + theirs.layers or theirs.first_layer >= ours.first_layer + ours.layers
+    return is_disjoint and ours.total_layers == theirs.total_layers

@@ -1,0 +1,123 @@
+"""Holds the requests that a prefill sidecar has not answered yet, and applies their transitions."""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvferry.errors import (
+    InternalError,
+    KvferryError,
+    ProtocolError,
+    StaleGrantError,
+)
+from kvferry.handoff import Ticket
+from kvferry.transfer.exchange.actions import AwaitStart, Wait
+from kvferry.transfer.exchange.messages import Answer
+from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.sends import (
+    TRANSITIONS,
+    AbortPush,
+    SendEvent,
+    SendState,
+)
+from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
+from kvferry.transfer.exchange.serving.staging import StagingJobs
+from kvferry.transfer.invariants import hold_true
+from kvferry.types import RequestId
+
+MAX_REQUESTS = 4096
+
+
+class OpenRequests:
+    """The open requests. Each one waits for the offer of its name, or is among the ``sends`` of that offer.
+
+    Attributes:
+        by_call: All of them.
+        waiting: Those without an offer, by name and call.
+    """
+
+    def __init__(self, outbox: Outbox, staging: StagingJobs) -> None:
+        self.by_call: dict[int, SendRecord] = {}
+        self.waiting: dict[RequestId, dict[int, SendRecord]] = {}
+        self._outbox = outbox
+        self._staging = staging
+
+    def list_waiting(self, name: RequestId) -> list[SendRecord]:
+        return list(self.waiting.get(name, {}).values())
+
+    def list_overdue(self) -> list[SendRecord]:
+        return [send for send in self.by_call.values() if min(send.deadline, send.push_deadline) <= self._outbox.now]
+
+    def add(self, action: Wait, ticket: Ticket | None) -> SendRecord:
+        """Add a request, which the caller must then queue, join with its offer or fail."""
+        request = action.request
+        send = SendRecord(action, action.call, request, ticket, deadline=self._outbox.now + request.seconds)
+        self.by_call[send.call] = send
+        return send
+
+    def queue(self, send: SendRecord) -> None:
+        self.waiting.setdefault(send.request.name, {})[send.call] = send
+
+    def join(self, send: SendRecord, offer: OfferRecord) -> None:
+        self.apply(send, SendEvent.OFFERED)
+        send.offer = offer
+        offer.sends[send.call] = send
+
+    def end_push(self, send: SendRecord) -> None:
+        """Record that a request's transfer no longer reads its source."""
+        send.runs = []
+        send.push_deadline = inf
+        if send.job:
+            self._unstage(send)
+        self.apply(send, SendEvent.PUSHED)
+
+    def finish(self, send: SendRecord, answer: Answer) -> None:
+        self.apply(send, SendEvent.SERVED)
+        self._outbox.respond(send.call, answer)
+
+    def fail(self, send: SendRecord, error: KvferryError) -> None:
+        """Fail a request. If it has a transfer, the response follows the end of that."""
+        before = send.state
+        self.apply(send, SendEvent.FAILED)
+        if before is SendState.PUSHING:
+            send.error = error
+            self._outbox.commands.append(AbortPush(send.call, error))
+        elif send.state is SendState.GONE:
+            self._unstage(send)
+            self.refuse(send.action, error)
+
+    def refuse(self, action: Wait, error: KvferryError) -> None:
+        # Never answer the router's AwaitStart RPC with ProtocolError, because the router would conclude that the engine does not
+        # support that RPC. Send the same message as StaleGrantError instead.
+        if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
+            error = StaleGrantError(error.what, where=WHERE, why=error.why)
+        self._outbox.respond(action.call, Answer(error=error))
+
+    def apply(self, send: SendRecord, event: SendEvent) -> None:
+        """Move a request to its next state. Raises InternalError if the event is not valid in the current one."""
+        if (target := TRANSITIONS.get((send.state, event))) is None:
+            raise InternalError(f"a hand-off request cannot handle event {event.name} in state {send.state.name}")
+        if send.offer is None and (waiting := self.waiting.get(send.request.name)):
+            del waiting[send.call]
+            if not waiting:
+                del self.waiting[send.request.name]
+        send.state = target
+        if target is SendState.GONE:
+            del self.by_call[send.call]
+            if send.offer is not None:
+                if send.ahead is not None:
+                    self._staging.release(send.offer, send.ahead.job)
+                del send.offer.sends[send.call]
+
+    def check_invariants(self) -> None:
+        for send in self.by_call.values():
+            owner = self.waiting[send.request.name] if send.state is SendState.WAITING else send.offer and send.offer.sends
+            hold_true(bool(owner and owner.get(send.call) is send), "a request waits for an offer or belongs to one")
+            is_staging = send.state is SendState.STAGING
+            hold_true(is_staging == self._staging.is_awaited(send.job), "only a staging request awaits slots")
+        hold_true(len(self.by_call) <= MAX_REQUESTS, "requests are bounded")
+
+    def _unstage(self, send: SendRecord) -> None:
+        if send.job and send.offer is not None:
+            self._staging.release(send.offer, send.job)
+            send.job = 0
