@@ -1,16 +1,7 @@
 """The sidecar, which runs all memory pools of one engine on this host. They share its addresses and drain together.
 
-The primary pool exists from the start, and uses the sidecar's node name and socket directory. It serves the engine's first local
-rank, or kvferry's reference worker. Workers add further pools by RPC:
-
-``rankN`` serves the hand-offs of local rank N. OpenRank creates it.
-
-``storeN`` caches KV for a group of local ranks, of which N is the first. OpenRank or OpenPool creates it.
-
-``weightsN`` holds model weights. OpenPool creates it. It is neither announced to the cluster nor drained.
-
-An added pool named POOL has the node name ``NODE.POOL`` and the RPC address ``HOST:PORT#POOL``. Its sockets are in the
-subdirectory ``POOL``.
+The primary pool exists from the start. Workers add further pools with the RPCs OpenRank and OpenPool, each for a
+:class:`~.pools.identity.Purpose` that decides how the sidecar treats it.
 """
 
 from __future__ import annotations
@@ -57,6 +48,7 @@ from kvferry.kvstore.daemon.order.service import OrderService
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.pools.identity import PRIMARY, PoolId, Purpose
 from kvferry.kvstore.daemon.pools.memory import PoolMemory, find_nodes
 from kvferry.kvstore.daemon.pools.placement import StorePlacement
 from kvferry.kvstore.daemon.replication.migration import Migration
@@ -84,7 +76,6 @@ __all__ = ["Sidecar"]
 
 log = logging.getLogger(__name__)
 
-_PRIMARY = ""
 _STOP_SECONDS = 0.5
 # The time for writing cached blocks to the disk and object tiers at shutdown. A client or engine that started its own sidecar
 # kills it if stopping takes twice this long, so this leaves time for the rest of the shutdown.
@@ -92,6 +83,7 @@ _FLUSH_SECONDS = 5.0
 # A gRPC channel to a peer is closed after this long without use. No RPC lasts this long, so none is cut off.
 _IDLE_SECONDS = 600.0
 _DEFAULT_ENGINE_PORT = "8000"
+_CLIENT_PURPOSES = {PoolPurpose.STORE: Purpose.STORE, PoolPurpose.WEIGHTS: Purpose.WEIGHTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +105,7 @@ class Sidecar:
     def __init__(self, config: DaemonConfig, stack: AsyncExitStack) -> None:
         self._config = config
         self._stack = stack
-        self._pools: dict[str, _Pool] = {}
+        self._pools: dict[PoolId, _Pool] = {}
         self._handlers: dict[str, dict[str, rpc.Handler]] = {}  # The handlers of DaemonService, by pool and method.
         self._servers = AsyncExitStack()
         self._group = asyncio.TaskGroup()
@@ -125,7 +117,7 @@ class Sidecar:
         # RPC callers address the store pool of local rank N as ``storeN``. This maps that alias to the pool's real name, because
         # several ranks may share one pool.
         self._shared_stores: dict[str, str] = {}
-        self._auto_store_bytes: dict[str, int] = {}  # By pool.
+        self._auto_store_bytes: dict[PoolId, int] = {}
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
         self._refusals = AttachRefusals(self._announce)
@@ -164,14 +156,14 @@ class Sidecar:
             # Serve /health first, so that a liveness probe does not kill a sidecar that is allocating a large pool.
             if config.metrics_listen:
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
-            primary = await self._create_pool(CachePool, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
+            primary = await self._create_pool(PRIMARY, _without_tiers(config) if config.store_bytes else config)
             _warn_if_store_cannot_fit(config)
             node = cast("CachePool", primary.node)
             migration = cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
-            routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
+            routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(PRIMARY, primary)]
             daemon: rpc.Handlers = [*routed, (api.LIST_POOLS, self._list_pools)]
             services: list[rpc.Handlers] = [daemon, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             max_connections = open_files.count_control_connections()
@@ -211,15 +203,15 @@ class Sidecar:
         if self._engine_shape not in (None, shape):
             self._refusals.clear()
         self._engine_shape = shape
-        transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
-        with self._refusals.recording(transfer):
+        transfer = PoolId(Purpose.TRANSFER, request.local_rank) if request.local_rank else PRIMARY
+        with self._refusals.recording(transfer.name):
             return await self._ensure_rank_pools(request, transfer)
 
-    async def _ensure_rank_pools(self, request: OpenRank, transfer: str) -> RankPools:
+    async def _ensure_rank_pools(self, request: OpenRank, transfer: PoolId) -> RankPools:
         config = self._config
-        primary = self._pools[_PRIMARY].node
+        primary = self._pools[PRIMARY].node
         first = request.store_rank if request.num_store_ranks else request.local_rank
-        store = f"store{first}" if config.store_bytes and request.wants_store else ""
+        store = PoolId(Purpose.STORE, first) if config.store_bytes and request.wants_store else None
         store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
         self._require_serving()
         async with self._opening:
@@ -228,18 +220,20 @@ class Sidecar:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
             sized = replace(_without_tiers(config), pool_bytes=nbytes)
             nodes = find_nodes(request.pci_address)
-            pool = await self._ensure_pool(BasePool, transfer, sized, nodes=nodes)
+            pool = await self._ensure_pool(transfer, sized, nodes=nodes)
             pool.node.require_vacant()
             if store:
                 num_ranks = request.tp_size * request.pp_size
                 rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
                 is_only = bool(request.num_store_ranks) and request.pp_size == 1
-                opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1, store_nodes, is_only=is_only)
-                self._shared_stores[f"store{request.local_rank}"] = store
+                opened = await self._ensure_store(
+                    store, rank=rank, num_ranks=request.num_store_ranks or 1, nodes=store_nodes, is_only=is_only
+                )
+                self._shared_stores[PoolId(Purpose.STORE, request.local_rank).name] = store.name
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
                 engine, index = divmod(first, num_ranks)
                 cast("CachePool", opened.node).links.join(self._store_ranks[engine], index // per_pool, num_ranks // per_pool)
-        if transfer == _PRIMARY:
+        if transfer == PRIMARY:
             self._first_rank = request
             if config.store_bytes and request.store_obstacle:
                 log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
@@ -247,33 +241,35 @@ class Sidecar:
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
         await self._connector.register(request, pool.node, pool.sockets.engine)
         connector = "" if primary.control.startswith("unix:") else primary.control
-        return RankPools(transfer, store, connector, is_store_shared=bool(store and request.num_store_ranks))
+        return RankPools(
+            transfer.name, store.name if store else "", connector, is_store_shared=bool(store and request.num_store_ranks)
+        )
 
     async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
         """Serve the OpenPool RPC, which creates a client's store or weights pool on first use."""
         config = self._config
-        name = f"{request.purpose.value}{request.local_rank}"
+        pool_id = PoolId(_CLIENT_PURPOSES[request.purpose], request.local_rank)
         self._require_serving()
         async with self._opening:
             if request.purpose is PoolPurpose.WEIGHTS:
                 growing = replace(_without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
-                pool = await self._ensure_pool(CachePool, name, growing)
+                pool = await self._ensure_pool(pool_id, growing)
                 pool.node.min_bytes = request.min_bytes
             elif config.store_bytes:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
-                with self._refusals.recording(name):
-                    pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1, nodes)
+                with self._refusals.recording(pool_id.name):
+                    pool = await self._ensure_store(pool_id, rank=request.rank, num_ranks=request.num_ranks or 1, nodes=nodes)
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
         if not request.num_ranks:
             pool.node.require_vacant()
         store = pool.node.store_or_none
         if store is None or not store.counts().cached:
-            return OpenedPool(name, pool.node.control)
-        return OpenedPool(name, pool.node.control, store.layout, store.fingerprint)
+            return OpenedPool(pool_id.name, pool.node.control)
+        return OpenedPool(pool_id.name, pool.node.control, store.layout, store.fingerprint)
 
     def _require_serving(self) -> None:
-        primary = self._pools[_PRIMARY].node
+        primary = self._pools[PRIMARY].node
         if not self._tasks or not primary.lifecycle.takes_work:
             raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
 
@@ -285,29 +281,30 @@ class Sidecar:
         return directories
 
     def _is_moving_kv(self) -> bool:
-        nodes = [pool.node for name, pool in self._pools.items() if not _holds_weights(name)]
+        nodes = [pool.node for pool_id, pool in self._pools.items() if pool_id.purpose.holds_kv]
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
     async def _ensure_store(
-        self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
+        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], is_only: bool = False
     ) -> _Pool:
         """Return the KV store pool that ``num_ranks`` ranks share. If needed, create it with their combined memory and disks.
 
-        ``rank`` and ``local_rank`` are the global and host-local numbers of the first of those ranks.
+        ``rank`` is the global number of the first of those ranks.
 
         ``num_ranks`` can be too low, because vLLM does not always report how many engines share the sidecar. So that no disk goes
         unused, a sidecar's only store pool (``is_only``) also takes the existing disk directories of higher local ranks.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
+        local_rank = pool_id.local_rank
         quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
-        config = replace(self._config, pool_bytes=self._choose_store_bytes(name, num_ranks) * num_ranks, quota=quotas)
+        config = replace(self._config, pool_bytes=self._choose_store_bytes(pool_id, num_ranks) * num_ranks, quota=quotas)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
         if is_only and config.disk_dir:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
             disk_dirs += takewhile(Path.is_dir, further)
         try:
-            pool = await self._ensure_pool(CachePool, name, config, disk_dirs, nodes)
+            pool = await self._ensure_pool(pool_id, config, disk_dirs, nodes)
         # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
         except MemoryUnavailableError as error:
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
@@ -317,42 +314,43 @@ class Sidecar:
             log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
         return pool
 
-    def _choose_store_bytes(self, name: str, num_ranks: int) -> int:
-        """Return the memory of each rank in the store pool ``name``."""
+    def _choose_store_bytes(self, pool_id: PoolId, num_ranks: int) -> int:
+        """Return the memory of each rank in a store pool."""
         if self._config.store_bytes != AUTO_SIZE:
             return self._config.store_bytes
-        if name not in self._pools:
+        if pool_id not in self._pools:
             size = size_store(num_ranks, self._config.arena_dir)
-            log.info("%s takes %s of memory for each rank: %s", name, format_size(size.nbytes), size.why)
-            self._auto_store_bytes[name] = size.nbytes
-        return self._auto_store_bytes[name]
+            log.info("%s takes %s of memory for each rank: %s", pool_id.name, format_size(size.nbytes), size.why)
+            self._auto_store_bytes[pool_id] = size.nbytes
+        return self._auto_store_bytes[pool_id]
 
     async def _ensure_pool(
         self,
-        kind: type[BasePool],
-        name: str,
+        pool_id: PoolId,
         config: DaemonConfig,
         disk_dirs: Sequence[Path] = (),
         nodes: tuple[NumaNode, ...] = (),
     ) -> _Pool:
-        if name not in self._pools:
-            pool = await self._create_pool(kind, name, replace(config, node=f"{config.node}.{name}"), disk_dirs, nodes)
+        if pool_id not in self._pools:
+            pool = await self._create_pool(pool_id, replace(config, node=f"{config.node}.{pool_id.name}"), disk_dirs, nodes)
             if not self._tasks:  # The sidecar began to shut down while the pool's memory was being allocated.
                 raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
             self._spawn(*pool.loops)
-            if not _holds_weights(name):
+            if pool_id.purpose.holds_kv:
                 self._drain.add(pool.node, pool.services.migration)
-            await asyncio.shield(self._serve_pool(name, pool))
-        return self._pools[name]
+            await asyncio.shield(self._serve_pool(pool_id, pool))
+        return self._pools[pool_id]
 
     async def _create_pool(
         self,
-        kind: Callable[..., BasePool],
-        name: str,
+        pool_id: PoolId,
         config: DaemonConfig,
         disk_dirs: Sequence[Path] = (),
         nodes: tuple[NumaNode, ...] = (),
     ) -> _Pool:
+        name = pool_id.name
+        purpose = pool_id.purpose
+        is_primary = purpose is Purpose.PRIMARY
         async with AsyncExitStack() as stack:
             sockets = stack.enter_context(closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
             memory = stack.enter_context(closing(await self._allocate(config, nodes)))
@@ -368,13 +366,13 @@ class Sidecar:
             # node.
             has_tiers = bool(config.disk_dir or config.object_url)
             can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
-            is_ordered = kind is CachePool and not _holds_weights(name)
-            if is_ordered:
+            kind: Callable[..., BasePool] = CachePool if purpose.allocates_blocks else BasePool
+            if purpose.caches_kv:
                 kind = partial(kind, order=self._order)
             if has_tiers:
                 hung = await find_hung(disk_dirs)
                 config = await _choose_disk_bytes(config, disk_dirs, hung)
-                if name != _PRIMARY:
+                if not is_primary:
                     await self._ordering.wait_until_loaded()
                 arena = memory.arena.array
                 opening = partial(open_tiers, config, arena, stack, disk_dirs=disk_dirs, hung=hung, floors=self._bucket)
@@ -385,30 +383,30 @@ class Sidecar:
                 memory.arena.size,
                 SystemClock(),
                 lambda layout, fingerprint, settled: memory.open_generation(node, layout, fingerprint, settled),
-                control=rpc.with_route(self._pools[_PRIMARY].node.control, name) if name else "",
+                control="" if is_primary else rpc.with_route(self._pools[PRIMARY].node.control, name),
                 grow=grow if can_grow else None,
                 place=lambda pci_address: grow if not has_tiers and memory.place(pci_address) else None,
-                annotate=partial(replace, sidecar=self._config.node) if name else self._annotate_primary,
+                annotate=self._annotate_primary if is_primary else partial(replace, sidecar=self._config.node),
                 on_sent=self._count_sent,
                 on_received=self._exporter.count_received,
             )
             stack.push_async_callback(node.close)
             if isinstance(node, CachePool):
                 node.max_retention_seconds = config.max_retention
-                if is_ordered:
+                if purpose.caches_kv:
                     self._ordering.add_pool(node)
-            directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
+            directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())
             services = PoolServices(node, directory, self._channels, SystemRandom())
-            if not _holds_weights(name):
+            if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
-            if is_ordered:
+            if purpose.caches_kv:
                 pool.loops.append(FreeMemory(cast("CachePool", node)).run)
-            if name == _PRIMARY or not isinstance(node, CachePool):
+            if purpose.hands_off:
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))
                 pool.loops.extend((device.run, partial(offers.run, self._connector.open_channel)))
-            self._pools[name] = pool
+            self._pools[pool_id] = pool
             self._exporter.add_pool(node)
             self._links.memories.append(memory)
             self._stack.push_async_exit(stack.pop_all())
@@ -423,7 +421,7 @@ class Sidecar:
             allocation.add_done_callback(lambda _: None if allocation.exception() else allocation.result().close())
             raise
 
-    async def _serve_pool(self, name: str, pool: _Pool) -> rpc.Handlers:
+    async def _serve_pool(self, pool_id: PoolId, pool: _Pool) -> rpc.Handlers:
         """Serve a pool's Unix sockets, register its DaemonService handlers under its name, and return those handlers."""
         handlers: rpc.Handlers = [
             *pool.services.build_daemon_handlers(self._drain),
@@ -436,14 +434,14 @@ class Sidecar:
             (api.OPEN_POOL, self._open_pool),
             (api.REMOVE_VALUES, self._ordering.remove_values),
         ]
-        if _holds_weights(name):
+        if not pool_id.purpose.holds_kv:
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
-        self._handlers[name] = {method.method: handler for method, handler in handlers}
+        self._handlers[pool_id.name] = {method.method: handler for method, handler in handlers}
         await self._servers.enter_async_context(
             serve_framed(pool.sockets.path, [*attachment, *self._connector.outbound_handlers()])
         )
         # Drain is also served on the Unix socket, for the engine container's preStop hook.
-        drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]
+        drain = [(api.DRAIN, self._handlers[pool_id.name][api.DRAIN.method])]
         server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
@@ -476,7 +474,7 @@ class Sidecar:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
     def _announce(self) -> None:
-        self._pools[_PRIMARY].node.changed.set()
+        self._pools[PRIMARY].node.changed.set()
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Add sidecar-wide details to ``info``, the entry that the sidecar's first pool publishes in the directory service.
@@ -486,7 +484,7 @@ class Sidecar:
         """
         config = self._config
         rank = self._first_rank
-        worker = self._pools[_PRIMARY].node.worker_or_none
+        worker = self._pools[PRIMARY].node.worker_or_none
         causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
         info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
@@ -508,10 +506,6 @@ class Sidecar:
 
     def _spawn(self, *loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._tasks.update(self._group.create_task(run()) for run in loops)
-
-
-def _holds_weights(pool: str) -> bool:
-    return pool.startswith(PoolPurpose.WEIGHTS.value)
 
 
 async def _choose_disk_bytes(config: DaemonConfig, disk_dirs: Sequence[Path], hung: Sequence[Path]) -> DaemonConfig:

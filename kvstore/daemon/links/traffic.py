@@ -7,13 +7,13 @@ alike.
 from __future__ import annotations
 
 import heapq
-import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import RailTraffic
+from kvferry.kvstore.daemon.pools.identity import find_sidecar
 from kvferry.transfer.verbs.port_uses import Route
 
 SAMPLE_SECONDS = 0.5
@@ -26,7 +26,6 @@ _MIN_BYTES = 64 << 10
 _MIN_HISTORY = 3
 _MAX_HISTORY = 31
 _SLOW_RATIO = 0.5
-_POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
 
 
 class Totals(NamedTuple):
@@ -43,10 +42,6 @@ class Totals(NamedTuple):
 class _Moved:
     nbytes: int = 0
     seconds: float = 0.0
-
-
-def find_sidecar(pool: str) -> str:
-    return _POOL_SUFFIX.sub("", pool)
 
 
 class TrafficWatch:

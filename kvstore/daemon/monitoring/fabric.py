@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import re
 import socket
 import time
 from collections import Counter, defaultdict, deque
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kvferry.kvstore.daemon.pools.identity import find_sidecar
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.transfer.fabric import netlink
 from kvferry.transfer.fabric.diagnosis import Counts, Diagnosis, Signal, classify
@@ -29,7 +29,6 @@ _INTERVAL_SECONDS = 2.0
 _MAX_SAMPLES = 60
 _ADDRESS_REFRESH_SECONDS = 60.0
 _MAX_NETDEVS = 32
-_POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
 
 
 @dataclass(slots=True)
@@ -84,7 +83,7 @@ class FabricMonitor:
             self._ports[str(port)] = counters, {gid.netdev for gid in port.gids if gid.netdev} or netdevs
 
     def watch_connection(self, node: str, sock: socket.socket) -> None:
-        self._connections.add(_POOL_SUFFIX.sub("", node), sock)
+        self._connections.add(find_sidecar(node), sock)
 
     async def run(self) -> None:
         """Sample the network counters until cancelled."""
@@ -112,7 +111,7 @@ class FabricMonitor:
             port: Selects an RDMA port, such as ``mlx5_0/1``.
         """
         since = time.monotonic() - seconds
-        peer = _POOL_SUFFIX.sub("", peer)
+        peer = find_sidecar(peer)
         total: Counter[Signal] = Counter()
         # Collect a peer's interfaces from older samples too, because an outage closes the connections that name them.
         netdevs: set[str] = set()

@@ -1,7 +1,7 @@
 """The sidecar's pools of KV blocks. Read ``base.py`` first.
 
 ``base`` is a pool that only transfers blocks. ``cache`` adds allocation, caching and the tiers below memory, such as disk.
-``memory`` registers a pool's memory for transfers.
+``memory`` registers a pool's memory for transfers. ``identity`` says what each of a sidecar's pools is for.
 
 A *grant* lets one peer write given blocks for a limited time. ``store`` and ``ledger`` track the blocks and grants in host
 memory, and ``device_grants`` tracks the grants in GPU memory.
