@@ -12,5 +12,5 @@ the kind of link: shared memory, TCP or RDMA. Read ``engine`` first.
 devices in ``verbs``. ``fabric`` reads the network's counters.
 
 ``exchange`` is the layer above: it matches the requests of decode ranks with the offers of prefill ranks, and starts the
-transfers. ``mirror`` tracks which prompts an engine has cached.
+transfers.
 """

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 from starlette.responses import Response  # type: ignore[import-not-found, unused-ignore]  # The engines depend on it.
 
+from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.common.protocol.rendering import MAX_REQUESTS, RENDER_PATH
-from kvferry.transfer.prompt_keys import pack_tokens
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.transfer import native
-from kvferry.transfer.prompt_keys import hash_prompt
 
 __all__ = ["HAS_CORE", "Tokens", "hash_keys", "parse_tokens", "to_tokens"]
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.prefixes.mirror.events import EventReader, KvEvent
 from kvferry.common.protocol.cache_runs import Update
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.transfer.mirror.events import EventReader, KvEvent
 from kvferry.workers.features import report_off
 
 log = logging.getLogger(__name__)

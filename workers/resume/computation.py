@@ -13,8 +13,8 @@ import msgspec
 import numpy as np
 import xxhash
 
+from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.common.protocol.trails import Computation, Difference
-from kvferry.transfer.prompt_keys import pack_tokens
 
 _EXPLANATIONS: dict[str, str] = {
     Difference.WEIGHTS: "the instance has other weights than produced the response, or cannot identify them",

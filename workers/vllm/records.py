@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from kvferry.transfer.prompt_keys import pack_tokens
+from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import copy_tokens
 from kvferry.workers.vllm.compat.types import KVCacheBlock, Request

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks, shorten_hash
 from kvferry.common.protocol.cache_changes import CacheChanges
-from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 __all__ = ["CacheLog"]
 

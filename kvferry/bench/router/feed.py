@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from kvferry.transfer.prefix_hashes import hash_blocks
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import pull_updates, write_frames
 

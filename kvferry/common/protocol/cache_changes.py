@@ -20,7 +20,7 @@ class CacheChanges(msgspec.Struct):
         cursor: The value of ``after`` for the next request.
         is_snapshot: The cursor was unknown or too old, so this lists all blocks.
         is_complete: Every cached block could be hashed.
-        stored: The :func:`kvferry.transfer.prefix_hashes.hash_blocks` hash of each block without a cache salt.
+        stored: The :func:`kvferry.common.prefixes.prefix_hashes.hash_blocks` hash of each block without a cache salt.
         salted: The hashes of the blocks that have a cache salt. A salt may be secret, so it is not sent.
     """
 

@@ -25,7 +25,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     """Consecutive cached blocks. The first hash is the run's key.
 
     Attributes:
-        hashes: Their :func:`kvferry.transfer.prefix_hashes.hash_blocks` hashes, as little-endian 64-bit integers.
+        hashes: Their :func:`kvferry.common.prefixes.prefix_hashes.hash_blocks` hashes, as little-endian 64-bit integers.
         engine_hash: 64 bits of the engine's own hash of the first block.
         salt_digest: See :func:`digest_salt`.
         stored_at: When the last block was stored, on the clock of ``Update.now``.

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
+from kvferry.common.prefixes.lookahead_keys import join_salt, shift_prompt, split_salt
 from kvferry.common.protocol.client_salts import is_client_salt, make_client_salt
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, UnknownModelError
@@ -23,7 +24,6 @@ from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
-from kvferry.transfer.lookahead_keys import join_salt, shift_prompt, split_salt
 from kvferry.types import Role
 
 __all__ = ["Match", "find_prefix", "find_replicas", "locate_prefix", "parse_digits"]

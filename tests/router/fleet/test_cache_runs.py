@@ -115,7 +115,7 @@ def draw_event(rng, model, prompts, has_holes):
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.extended)], ids=["few", "many"])
 def test_cache_feed_subscribers_see_the_cached_blocks_however_late_or_slowly_they_read(seeds, monkeypatch):
     monkeypatch.setattr("kvferry.workers.feed.log._MAX_RUNS_PER_UPDATE", 5)
-    monkeypatch.setattr("kvferry.transfer.mirror.tree.RUN_BLOCKS", 6)
+    monkeypatch.setattr("kvferry.common.prefixes.mirror.tree.RUN_BLOCKS", 6)
     for seed in seeds:
         rng = random.Random(seed)
         model = Model(size=(1, 2, 5)[seed % 3], lookahead=seed % 2)

@@ -8,8 +8,8 @@ from array import array
 import msgspec
 import numpy as np
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_runs import HEARTBEAT_SECONDS, LENGTH, RUN_BLOCKS, Run, Update, digest_salt
-from kvferry.transfer.prefix_hashes import hash_blocks
 from tests.sim.load.clients import build_system_prompt
 
 BLOCK_TOKENS = 16

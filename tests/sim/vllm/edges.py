@@ -13,11 +13,11 @@ import msgspec
 from vllm.v1.engine import core
 from vllm.v1.worker.gpu import kv_connector
 
+from kvferry.common.prefixes import prompt_keys
 from kvferry.kvstore.daemon.handoff import callers, peers
 from kvferry.kvstore.daemon.pools import base
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
-from kvferry.transfer import prompt_keys
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
 from kvferry.workers.handoff import link

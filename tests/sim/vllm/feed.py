@@ -2,7 +2,7 @@
 
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
-from kvferry.transfer.prefix_hashes import shorten_hash
+from kvferry.common.prefixes.prefix_hashes import shorten_hash
 
 
 def has_wrong_feed(core, pool):

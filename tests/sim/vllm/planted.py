@@ -8,7 +8,7 @@ from unittest import mock
 
 import msgspec
 
-from kvferry.transfer import prompt_keys
+from kvferry.common.prefixes import prompt_keys
 from kvferry.transfer.exchange.serving.deliveries import Deliveries
 from kvferry.workers.vllm import scheduler_side
 from kvferry.workers.vllm.cache.groups import Group, Groups

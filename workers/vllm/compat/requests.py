@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from array import array
 
-from kvferry.transfer.prompt_keys import pack_tokens
+from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.metadata import Adapter

@@ -21,14 +21,14 @@ import grpc.aio
 
 from kvferry import control
 from kvferry.common import logs, tracing
+from kvferry.common.prefixes.lookahead_keys import join_salt, shift_prompt
+from kvferry.common.prefixes.prompt_keys import hash_prompt, pack_tokens
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
-from kvferry.transfer.lookahead_keys import join_salt, shift_prompt
-from kvferry.transfer.prompt_keys import hash_prompt, pack_tokens
 from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owner
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks

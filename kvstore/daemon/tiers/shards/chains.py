@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvferry.common.prefixes.lookahead_keys import shift_prompt, split_salt
+from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.control import Acquire
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.node import ShardFormat
-from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
-from kvferry.transfer.prompt_keys import hash_prompt
 
 __all__ = ["Chains", "Named", "NamedChains"]
 

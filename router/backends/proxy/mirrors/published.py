@@ -12,11 +12,11 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.prefixes.mirror.events import EventReader, KvEvent
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_runs import RUN_BLOCKS
 from kvferry.router.fleet.cached_runs import CachedRuns, remember_salt
 from kvferry.router.request.tokens import Tokens
-from kvferry.transfer.mirror.events import EventReader, KvEvent
-from kvferry.transfer.prefix_hashes import hash_blocks
 
 # No adapter or salt is empty, so no prompt has this seed.
 _ORPHAN_SEED = ("",)

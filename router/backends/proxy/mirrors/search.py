@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_runs import RUN_BLOCKS
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.mirrors.published import PromptWindows
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.request.tokens import Tokens
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO
-from kvferry.transfer.prefix_hashes import hash_blocks
 
 # With more instances, small hits are not measured, because a common system prompt matches all of them.
 _MAX_FULL_SEARCHES = 128

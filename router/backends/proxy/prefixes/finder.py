@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from kvferry.common.prefixes.lookahead_keys import shift_prompt, split_salt
 from kvferry.common.protocol.trails import Feature
 from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey, Fingerprint, Namespace
@@ -29,7 +30,6 @@ from kvferry.router.fleet.instances import VLLM
 from kvferry.router.request.tokens import Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
-from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]

@@ -16,10 +16,10 @@ import pytest
 import zmq.asyncio
 from aiohttp import web
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.trails import FEATURES_HEADER
 from kvferry.config import Placement
 from kvferry.kvstore.redis_directory import RedisDirectory
-from kvferry.transfer.prefix_hashes import hash_blocks
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import FakeVllm, listening

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from kvferry._released.vllm.cache_log import CacheLog
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
-from kvferry.transfer.prefix_hashes import hash_blocks
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
@@ -87,7 +87,7 @@ def test_block_is_listed_until_its_last_copy_is_removed():
 def test_block_hashes_match_golden_values_with_and_without_the_native_core(monkeypatch):
     arguments = ("salt",), [0, 1, 2**32 - 1, 3, 4], 2
     assert hash_blocks(*arguments) == GOLDEN
-    monkeypatch.setattr("kvferry.transfer.prefix_hashes._HAS_CORE", False)
+    monkeypatch.setattr("kvferry.common.prefixes.prefix_hashes._HAS_CORE", False)
     assert hash_blocks(*arguments) == GOLDEN
 
 

@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.prefixes.mirror.tree import BlockTree, Segment
+from kvferry.common.prefixes.prefix_hashes import hash_blocks, shorten_hash
 from kvferry.common.protocol.cache_runs import UNKNOWN_SALT, digest_salt
-from kvferry.transfer.mirror.tree import BlockTree, Segment
-from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 KvEvent = Mapping[str, Any]
 

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.common.prefixes import prompt_keys
+from kvferry.common.prefixes.prompt_keys import hash_prompt, pack_tokens
 from kvferry.keys import Fingerprint, block_keys
-from kvferry.transfer import native, prompt_keys
-from kvferry.transfer.prompt_keys import hash_prompt, pack_tokens
+from kvferry.transfer import native
 
 MODEL = Fingerprint("model", "1", "float16")
 # Few values, so that prompts often differ in only one of them.
