@@ -166,7 +166,7 @@ async def _generate(
     request = backend.create_run(job, only=pair)
     async with aclosing(request.pieces()) as pieces:
         tokens = [piece.token.token_id async for piece in pieces]
-    return _Turn(tuple(tokens), request.cached_tokens or 0, request.ttft_seconds or 0.0)
+    return _Turn(tuple(tokens), request.stats.cached_tokens or 0, request.progress.ttft_seconds or 0.0)
 
 
 async def _wait_for_placement(directory: Directory, pair: Pair, namespace: Namespace, tokens: Sequence[int]) -> None:
