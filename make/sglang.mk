@@ -1,5 +1,11 @@
 # The version in tests/sglang/requirements.txt.
-SGLANG := 1.0.1
+PINNED_SGLANG := 1.0.1
+# Any release from that one on, or `latest`. It gets the pinned release's dependencies, because its own need a GPU.
+SGLANG := $(PINNED_SGLANG)
+ifeq ($(SGLANG),latest)
+override SGLANG := $(or $(shell python3 -m pip index versions sglang 2>/dev/null | sed -n 's/^sglang (\(.*\))$$/\1/p'),\
+	$(error pip cannot find the newest SGLang; name a release instead, such as SGLANG=$(PINNED_SGLANG)))
+endif
 SGLANG_VENV := .venv-sglang-$(SGLANG)
 SGLANG_RUN := KVFERRY_SGLANG_PYTHON='$(abspath $(SGLANG_VENV))/bin/python' tests/sglang/run
 
@@ -15,7 +21,7 @@ PACKAGES.system-packages += $(PACKAGES.setup-sglang)
 
 setup-sglang: setup $(SGLANG_VENV)/.linked ## install SGLang for the CPU into its own environment
 
-test-sglang: setup-sglang ## run the tests against real SGLang, in a private network namespace
+test-sglang: setup-sglang ## run the tests against real SGLang, in a private network namespace; SGLANG=latest tries the newest release
 	$(SGLANG_RUN) $(PYTEST) --timeout=900 tests/sglang $(ARGS)
 
 test-deploy-sglang: setup-sglang ## serve requests with the chart's SGLang pods; needs root
@@ -41,6 +47,9 @@ $(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(VENV)/pyvenv.cfg | $(READ
 	cp -al "$(call site-packages,$(VENV))"/*torch* "$$site" 2>/dev/null || rm -rf "$${site:?}"/*torch*
 	$(call install-torch,$(SGLANG_VENV),torch==2.13.0)
 	$(call pip-install,$(SGLANG_VENV)) --no-deps --requirement $<
+ifneq ($(SGLANG),$(PINNED_SGLANG))
+	$(call pip-install,$(SGLANG_VENV)) --no-deps sglang==$(SGLANG)
+endif
 	@touch $@
 
 # SGLang finds the plugin through the entry point in the package's metadata.

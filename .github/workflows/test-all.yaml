@@ -35,3 +35,25 @@ jobs:
           name: logs-${{ matrix.group }}-${{ github.run_attempt }}
           path: build/test-all/
           retention-days: 14
+
+  # A release can keep every name that kvferry checks and still behave differently, which only the tokens show.
+  newest-engines:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        engine: [vllm, sglang]
+        include:
+          - engine: vllm
+            release: VLLM=latest
+          - engine: sglang
+            release: SGLANG=latest
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0 # The compatibility tests run released commits.
+          persist-credentials: false
+      - name: Make room for the engines' environments
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache
+      - run: sudo env KVFERRY_REQUIRE_CORE=1 RUNLEVEL=1 make test-${{ matrix.engine }} ${{ matrix.release }}
