@@ -292,6 +292,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.workers.sglang.chat_ids": "kvferry.workers.sglang.request.chat_ids",
     "kvferry.workers.sglang.extra_pools": "kvferry.workers.sglang.store.extra_pools",
     "kvferry.workers.sglang.formats": "kvferry.workers.sglang.store.formats",
+    "kvferry.workers.sglang.compat.needs": "kvferry.workers.sglang.features.needs",
     "kvferry.workers.sglang.groups": "kvferry.workers.sglang.cache.groups",
     "kvferry.workers.sglang.host_pool": "kvferry.workers.sglang.store.host_pool",
     "kvferry.workers.sglang.inputs": "kvferry.workers.sglang.request.inputs",

@@ -3,10 +3,10 @@
 import os
 import runpy
 import sys
+from contextlib import nullcontext
 from importlib import import_module
 
 import_module("tests.sglang.imports")
-import_module("kvferry.workers.features.journal").open_journal()  # The plug-in was loaded before this process was forked.
 import_module("cpu_patches").patch_nixl()
 import_module("sglang.srt.managers.scheduler").TEST_RETRACT = "SGLANG_TEST_RETRACT" in os.environ
 if "--speculative-algorithm=EAGLE" in sys.argv:
@@ -14,4 +14,6 @@ if "--speculative-algorithm=EAGLE" in sys.argv:
 if "KVFERRY_TEST_FAULT" in os.environ:
     import_module("tests.sglang.planted").install()
 del sys.modules["sglang.launch_server"]  # runpy warns about a module that is already imported.
-runpy.run_module("sglang.launch_server", run_name="__main__", alter_sys=True)
+renamed = os.environ.get("KVFERRY_TEST_RENAMED", "").split()
+with import_module("tests.sglang.names").rename(renamed) if renamed else nullcontext():
+    runpy.run_module("sglang.launch_server", run_name="__main__", alter_sys=True)

@@ -44,6 +44,7 @@ PRELOADED = Preloaded(
     late=(
         *(f"KVFERRY_{name}" for name in ("ADMIN_KEY", "DEVICE_PATH", "DIRECTORY", "SIDECAR", "SOCKET_DIR", "STAGING", "TEST")),
         *(f"SGLANG_{name}" for name in ("CPU_OMP", "ENABLE_DISAGG", "MAMBA", "MAX_NEW_TOKENS", "SWA_EVICTION", "TEST_RETRACT")),
+        "KVFERRY_FEATURES",
         "UCX_",
     ),
 )
@@ -135,8 +136,11 @@ class Servers(contextlib.ExitStack):
         self.callback(server.kill)
         return server
 
-    def start_sglang(self, name, *arguments, tp_size=1, pp_size=1, port=None, overlaps=False, **environment):
-        """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default."""
+    def start_sglang(self, name, *arguments, tp_size=1, pp_size=1, port=None, overlaps=False, spawns=False, **environment):
+        """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default.
+
+        With ``spawns``, nothing is imported in advance and no process is forked, as in production.
+        """
         port = port or next(ports)
         cores = sorted(os.sched_getaffinity(0))
         command = [
@@ -149,6 +153,9 @@ class Servers(contextlib.ExitStack):
             command.append(f"--dist-init-addr=127.0.0.1:{min(islice(ports, 16))}")
             if healthy_fleets.IS_ON:  # An idle rank would hold up the others for a second, which verify rightly reports as slow.
                 command.remove("--sleep-on-idle")
+        if spawns:
+            command[:3] = PYTHON, "-m", "sglang.launch_server"
+            environment["OMP_NUM_THREADS"] = "2"  # With one thread, cpu_patches makes SGLang fork.
         if overlaps:
             command.remove("--disable-overlap-schedule")
         if (size := tp_size * pp_size) > 1:

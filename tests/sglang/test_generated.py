@@ -22,6 +22,13 @@ def test_seeded_simulations_pass_with_fp8_context_parallelism_and_a_store():
     assert "'audit right'" in output
 
 
+@pytest.mark.parametrize("first", [50, 250], ids=["some", "all"])
+def test_seeded_simulations_pass_with_features_off(first):
+    output = simulate(f"--first={first}", "--seeds=4", "--family=stored")
+    assert "decode runs without" in output
+    assert "'store hit'" in output
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(3600)
 def test_seeded_simulations_pass_for_all_model_families_and_find_the_injected_bugs():

@@ -19,8 +19,9 @@ from kvferry.workers.client.store.parts import PartClient
 from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off, report_on
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.identity.weights import describe_draft, get_identity
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 from kvferry.workers.sglang.store.extra_pools import ExtraPool
@@ -89,7 +90,7 @@ class KvferryStorage(HiCacheStorage):
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         if host_pool is self.mem_pool_host:
             return
-        needs.require(needs.EXTRA_POOLS)
+        require_core(Place.HYBRID_STORE)
         name = str(host_pool_name)
         self._extras[name] = ExtraPool(self._client, self._config, name, host_pool, self._num_joint_ranks, self._draft)
 

@@ -57,6 +57,15 @@ class OptionalFeature(StrEnum):
     """The API server's ``/health`` fails while its engine is hung."""
     CONNECTOR_METRICS = "connector_metrics"
     FEATURE_REPORT = "feature_report"
+    TOKENIZE_TIME = "tokenize_time"
+    ADAPTER_RECEIPTS = "adapter_receipts"
+    TOKEN_CHECK = "token_check"  # noqa: S105
+    """SGLang's API server refuses token IDs outside the vocabulary."""
+    FAST_DISCONNECTS = "fast_disconnects"
+    WEIGHT_STATUS = "weight_status"
+    """SGLang's ``/model_info`` says why the weights are unidentified."""
+    HANDOFF_ERRORS = "handoff_errors"
+    """SGLang's Messages API names the cause of a failed hand-off."""
 
 
 class FeatureOff(Struct, frozen=True, order=True):

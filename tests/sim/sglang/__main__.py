@@ -2,22 +2,23 @@
 
 ``make sim-sglang`` runs many new seeds or replays one with its trace.
 
-A seed draws a ``plan``, which a ``world`` runs on a pair of ``instances`` with real sidecars. The world decides when each
-scheduler takes its next step and what it receives then. The symbolic ``model`` checks every position that a step reads, and
-``planted`` has the bugs that the seeds must find. Transfers run on their real threads, so a replay repeats the plan, but
-not the step in which a transfer ends.
+A seed draws a ``plan``, which a ``world`` runs on a pair of ``instances`` with real sidecars and some features off.
+The world decides when each scheduler takes its next step and what it receives then. The symbolic ``model`` checks every
+position that a step reads, and ``planted`` has the bugs that the seeds must find. Transfers run on their real threads, so a
+replay repeats the plan, but not the step in which a transfer ends.
 """
 
 import argparse
 import multiprocessing
 import sys
 import tempfile
-from itertools import count, islice
+from functools import partial
+from itertools import count, groupby, islice
 from pathlib import Path
 from random import SystemRandom
 
 from tests.sim.sglang import instances, planted
-from tests.sim.sglang.plan import FAMILIES, draw_plan
+from tests.sim.sglang.plan import FAMILIES, NONE_OFF, draw_features_off, draw_plan
 from tests.sim.sglang.world import World
 
 
@@ -51,9 +52,22 @@ def find_planted(world, family, seeds):
     return has_missed
 
 
-def run_family(family, options):
-    seeds = range(options.first, options.first + options.seeds)
-    with tempfile.TemporaryDirectory() as directory, World(FAMILIES[family], Path(directory)) as world:
+def list_pairs(family, options):
+    """Yield the seeds of each pair to start, and the features that it runs without."""
+    seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
+    if options.planted:  # Most of the bugs are in features.
+        yield seeds, NONE_OFF
+        return
+    for off, group in groupby(seeds, partial(draw_features_off, family)):
+        members = list(group)
+        yield range(members[0], members[-1] + 1), off
+
+
+def run_pair(family, seeds, off, options):
+    for side, names in off.items():
+        if names:
+            print(f"{family}: {side} runs without {', '.join(sorted(names))}", flush=True)
+    with tempfile.TemporaryDirectory() as directory, World(FAMILIES[family], Path(directory), off) as world:
         if options.seed is not None:
             violations = run_seed(world, family, options.seed)
             print(*world.trace, draw_plan(options.seed), *violations, sep="\n")
@@ -67,16 +81,19 @@ def main():
     parser.add_argument("--first", type=int, default=SystemRandom().randrange(10**9), help="the first seed; by default random")
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--family", choices=FAMILIES, action="append", help="use only these kinds of pairs")
-    parser.add_argument("--planted", action="store_true", help="then check that the seeds find each planted bug")
+    parser.add_argument(
+        "--planted", action="store_true", help="keep all features on, and check that the seeds find each planted bug"
+    )
     options = parser.parse_args()
     has_failed = False
     instances.prepare()
     planted.install()
     for family in options.family or FAMILIES:  # Only a process without threads can fork the schedulers.
-        process = multiprocessing.get_context("fork").Process(target=run_family, args=(family, options))
-        process.start()
-        process.join()
-        has_failed |= bool(process.exitcode)
+        for seeds, off in list_pairs(family, options):
+            process = multiprocessing.get_context("fork").Process(target=run_pair, args=(family, seeds, off, options))
+            process.start()
+            process.join()
+            has_failed |= bool(process.exitcode)
     return has_failed
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from kvferry.workers.sglang.features import ADAPTER
 from tests.support.tiny_models import tiny_deepseek, tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
 
 MAX_OUTPUT_TOKENS = 40
@@ -13,6 +14,8 @@ CROWDING_TOKENS = 140
 PREFILL, DECODE = SIDES = "prefill", "decode"
 FREEZES = "freeze", "freeze after the pages"
 OBSTACLES = "weights", "adapter", "context length", "withdrawal"
+SEEDS_PER_PAIR = 50
+NONE_OFF = dict.fromkeys(SIDES, frozenset())
 
 _DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
 _FP8 = "--kv-cache-dtype=fp8_e4m3"
@@ -109,6 +112,21 @@ def add_stalled_request(plan):
         return plan
     prompt = tuple(random.Random(plan.seed).choices(range(256), k=50))
     return plan._replace(requests=[*plan.requests, Request(prompt, 5, dict.fromkeys(SIDES, ticks[0]), {DECODE: ticks[1] - 4})])
+
+
+def draw_features_off(family, seed):
+    """Return the features that each side runs without. Consecutive seeds share them, because a pair takes long to start.
+
+    The first seeds have all features, so that tests can count on each.
+    """
+    rng = random.Random(f"{family} {seed // SEEDS_PER_PAIR}")
+    if seed < SEEDS_PER_PAIR or rng.random() < 0.5:
+        return NONE_OFF
+    off = {}
+    for side in SIDES:
+        chance = rng.choice([0.2, 0.5, 1])
+        off[side] = frozenset(feature.name.value for feature in ADAPTER.features if rng.random() < chance)
+    return off
 
 
 def draw_plan(seed):

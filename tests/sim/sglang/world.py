@@ -134,7 +134,7 @@ def _build_computation(report, obstacle):
 class World(ExitStack):
     """``counts`` has how often each outcome has occurred, and ``trace`` the events of the latest run."""
 
-    def __init__(self, family, directory):
+    def __init__(self, family, directory, features_off):
         super().__init__()
         self.counts = Counter()
         self.trace = []
@@ -144,8 +144,11 @@ class World(ExitStack):
         # SGLang's decode stages deadlock in a flush: the first waits for their vote, and the next for its queue consensus.
         self._unflushed = DECODE if self._has_decode_stages else None
         self._is_direct = family.device_path != "staged"
-        self._holds_first_token = "first_decode" in family.decode
+        self._holds_first_token = "first_decode" in family.decode or "first_token" in features_off[DECODE]
+        self._has_reports = "failover" not in features_off[DECODE]
+        self._can_move = self._has_reports and "moves_with_kv" not in features_off[DECODE]
         self._can_audit = "index_head_dim" not in family.both  # The symbolic model does not write an indexer's real layout.
+        self._can_audit &= not any("audits" in each for each in features_off.values())
         model = family.write_model(directory / "model")
         for side in SIDES:
             flags = [
@@ -159,6 +162,7 @@ class World(ExitStack):
                 "KVFERRY_DEVICE_PATH": family.device_path,
                 "KVFERRY_STAGING_BYTES": "1MiB" if "--page-size=64" in family.both else "256KiB",
                 "KVFERRY_AUDIT_KEY": audits.KEY,
+                "KVFERRY_FEATURES": ",-".join(["all", *features_off[side]]),
                 "UCX_TLS": "tcp",
                 "UCX_NET_DEVICES": "lo",
                 "SGLANG_CPU_OMP_THREADS_BIND": "0|0|0|0",
@@ -192,7 +196,8 @@ class World(ExitStack):
         self._has_long_freeze = False
         is_healthy = not self._needs_recovery and plan.versions[PREFILL] == plan.versions[DECODE]
         for flight in flights:
-            found += flight.check_computation()
+            if self._has_reports:
+                found += flight.check_computation()
             flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
             if self._has_decode_stages and self._was_short:
                 # SGLang retracts only within a microbatch, and aborts its last request if the others hold the memory.
@@ -294,6 +299,7 @@ class World(ExitStack):
                 yield io.AbortReq(rid=flight.name)
             if (
                 side == DECODE
+                and self._can_move
                 and (move := flight.request.move)
                 and len(flight.tokens) >= move.num_tokens
                 and not flight.is_ordered

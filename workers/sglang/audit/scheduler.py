@@ -20,14 +20,15 @@ from kvferry.workers.audit.availability import report_missing_key
 from kvferry.workers.audit.experts import describe_experts
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order
+from kvferry.workers.audit.orders import read_key, read_order
 from kvferry.workers.audit.replies import Reply
-from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.features import report_off
 from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
 from kvferry.workers.sglang.audit.sketcher import Capture, Prompt, Sketcher
 from kvferry.workers.sglang.cache.pools import check_options, view_entries
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
+from kvferry.workers.sglang.features import check_part
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.identity.weights import get_identity
 
 # The most recurrent (e.g. Mamba) states of one prompt that are copied for a KV correctness audit. A prefill caches such a state
@@ -39,7 +40,7 @@ _UNREADABLE = "the KV pool cannot be read"
 
 def install_audit(queue: Any, args: Any) -> None:
     """Enable audits in a scheduler, if all of the model's KV and state can be read. ``args`` are SGLang's ``KVArgs``."""
-    if not check_needs(OptionalFeature.AUDITS, (*needs.STATES, *needs.AUDIT)):
+    if not check_part(OptionalFeature.AUDITS, Place.SCHEDULER):
         return
     parallel = get_parallel()
     sketcher = None
@@ -55,8 +56,10 @@ def install_audit(queue: Any, args: Any) -> None:
         report_off(OptionalFeature.AUDITS, obstacle, is_expected=not obstacle.startswith(_UNREADABLE))
         return
     stores_states = any(gather_stages(sketcher.has_stored_states)) and queue.scheduler.enable_hicache_storage
-    if not stores_states or check_needs(OptionalFeature.AUDITS, needs.STORED_STATE_AUDIT):
-        report_missing_key()
+    if stores_states and not check_part(OptionalFeature.AUDITS, Place.STORED_STATES):
+        return
+    report_missing_key()
+    if read_key():
         _Audits(queue, sketcher)
 
 

@@ -1,10 +1,9 @@
 """Contains all of kvferry's imports of SGLang, and its patches of SGLang's schedulers.
 
-Start with ``needs``, which lists the SGLang classes, functions and attributes that each feature uses. Check that they exist
-before importing that feature's modules.
+The package ``features`` declares the names of SGLang that each module uses. They must be checked before it is imported.
 
-``hooks`` has the plugin hooks for every SGLang process. ``runtime``, ``steps`` and ``routed_experts`` are shared by several
-features. The other modules each support one feature:
+``hooks`` has the patches of SGLang's start-up, and ``subscriptions`` orders the patches of a method that several modules need.
+``runtime``, ``steps`` and ``routed_experts`` are shared by several features. The other modules each support one:
 
 - KV hand-offs from prefill to decode: ``disaggregation`` and ``early_sends``.
 - HiCache storage: ``storage``.

@@ -5,10 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.resume.room import Occupancy, Room
-from kvferry.workers.sglang.compat import needs
 
 
 def install(queue: Any) -> None:
@@ -16,11 +14,8 @@ def install(queue: Any) -> None:
 
     ``queue`` is its ``DecodePreallocQueue``. All its TP ranks reach the same decision.
     """
-    if not check_needs(OptionalFeature.MOVE_ADMISSION, needs.ROOM):
-        return
     if queue.pp_size > 1:
-        report_off(OptionalFeature.MOVE_ADMISSION, "pipeline stages free their KV at different times", is_expected=True)
-        return
+        raise FeatureUnavailableError("pipeline stages free their KV at different times", is_expected=True)
     queue.scheduler.kvferry_admit = partial(_admit, Room(), queue)
 
 

@@ -9,12 +9,15 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
+from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.mem_cache import utils
 from sglang.srt.runtime_context import get_parallel, get_schedule, get_server_args
-from torch.distributed import all_gather_object, get_world_size
 
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.runtime import gather
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
+from kvferry.workers.sglang.features.needs import AUDITED_OPTIONS
 
 __all__ = [
     "StageGather",
@@ -33,11 +36,6 @@ _TAG = int.from_bytes(b"KvAu")
 _MAX_GATHERS = 64
 _HIDING_LABEL = "kvferry-audit-"
 _HIDING_KEY = re.compile(_HIDING_LABEL + "[0-9a-f]{32}")
-_SETTINGS = (
-    "dtype quantization kv_cache_dtype page_size tp_size pp_size attn_cp_size dp_size attn_dp_size ep_size "
-    "attention_backend chunked_prefill_size disable_overlap_schedule speculative_algorithm enable_hierarchical_cache "
-    "disaggregation_mode"
-)
 
 
 def observe_prompts(
@@ -45,9 +43,9 @@ def observe_prompts(
 ) -> None:
     """Call ``on_queued`` before a request is queued, and ``on_complete`` with requests whose prompt KV may now be complete."""
 
-    def enqueue(original: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
+    def enqueue(original: Callable[..., Any], owner: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
         on_queued(req)
-        return original(req, *args, **kwargs)
+        return original(owner, req, *args, **kwargs)
 
     def process(original: Callable[..., Any], /, batch: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(batch, *args, **kwargs)
@@ -62,10 +60,11 @@ def observe_prompts(
     def seed(original: Callable[..., Any], /, extra_key: str | None, cache_salt: str | None) -> Any:
         return original(None if extra_key and _HIDING_KEY.fullmatch(extra_key) else extra_key, cache_salt)
 
-    intercept(scheduler, "_add_request_to_queue", enqueue)
-    intercept(
-        scheduler, *(("process_batch_result_disagg_prefill", process) if role.prefills else ("_get_new_prebuilt_batch", admit))
-    )
+    subscribe(Scheduler, "_add_request_to_queue", Subscriber.AUDITS, enqueue)
+    if role.prefills:
+        intercept(scheduler, "process_batch_result_disagg_prefill", process)
+    else:
+        intercept(scheduler, "_get_new_prebuilt_batch", admit)
     intercept(utils, "storage_namespace_seed", seed)
 
 
@@ -85,14 +84,6 @@ def lower_priority(request: Any) -> None:
     """
     if (schedule := get_schedule()).enable_priority_scheduling:
         request.priority = sys.maxsize if schedule.schedule_low_priority_values_first else -sys.maxsize
-
-
-def gather(scheduler: Any, value: T) -> list[T]:
-    """All-gather ``value`` over the scheduler's attention TP ranks, which must all call this together."""
-    values = [value] * get_world_size(scheduler.attn_tp_cpu_group)
-    if len(values) > 1:
-        all_gather_object(values, value, group=scheduler.attn_tp_cpu_group)
-    return values
 
 
 class StageGather(Generic[T]):
@@ -176,6 +167,6 @@ def get_chunk_tokens() -> int:
 def describe_settings() -> dict[str, str]:
     """Return the server settings that affect KV, for audit reports. They are safe to share: none is a path, address or secret."""
     args = get_server_args()
-    settings = {name: str(value) for name in _SETTINGS.split() if (value := getattr(args, name, None)) is not None}
+    settings = {name: str(value) for name in AUDITED_OPTIONS.split() if (value := getattr(args, name, None)) is not None}
     has_store = "KvferryStorage" in str(getattr(args, "hicache_storage_backend_extra_config", ""))
     return settings | ({"hicache_storage": "kvferry"} if has_store else {})

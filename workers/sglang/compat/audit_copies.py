@@ -15,6 +15,7 @@ from sglang.srt.runtime_context import get_schedule
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 _LOGPROBS = ("output_token_logprobs_val", "output_token_logprobs_idx", "output_top_logprobs_val", "output_top_logprobs_idx")
 _DRAFT_INPUTS = ("output_topk_p", "output_topk_index", "output_hidden_states", "output_dsa_topk_indices")
@@ -116,6 +117,6 @@ def observe_stored_states(
             runner.token_to_kv_pool.layer_router.wait_for_part(STATE_PART)
             callback(request, request.cached_tokens, request.kv.mamba_pool_idx, True)
 
-    intercept(tree, "checkpoint", checkpoint)
+    subscribe(tree, "checkpoint", Subscriber.AUDITS, checkpoint)
     intercept(scheduler, "run_batch", run_batch)
     intercept(runner, "_maybe_execute_deferred_mamba_cow_and_clear", prepare_states)

@@ -17,6 +17,7 @@ from kvferry.workers.audit.jobs import Job, advance
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 # A finished request keeps its KV pages until its audit (a check of the KV's correctness) has read them. Scheduler messages whose
 # class names have these prefixes can be handled meanwhile. Any other, such as a cache flush or weight update, may need an idle
@@ -52,10 +53,10 @@ class Holds:
         # is safe to borrow, because that feature never runs together with audits.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
-        intercept(scheduler, "process_input_requests", self._process)
-        intercept(scheduler.request_retirer, "release", self._release)
-        intercept(scheduler.request_retirer, "retract", self._retract)
-        run_before_step(scheduler, self._free_memory)
+        subscribe(scheduler, "process_input_requests", Subscriber.AUDITS, self._process)
+        subscribe(scheduler.request_retirer, "release", Subscriber.AUDITS, self._release)
+        subscribe(scheduler.request_retirer, "retract", Subscriber.AUDITS, self._retract)
+        run_before_step(scheduler, Subscriber.AUDITS, self._free_memory)
 
     def add(self, request: Any, reading: PageReader) -> None:
         self._readings[request] = reading

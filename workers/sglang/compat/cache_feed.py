@@ -26,6 +26,7 @@ from sglang.srt.runtime_context import get_disagg, get_parallel
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import has_more
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 # kvferry sends its messages as AbortReq objects whose abort_message has this prefix. Clients cannot forge one, because they can
 # choose only an abort's request ID.
@@ -50,7 +51,7 @@ class SchedulerClient:
     def __init__(self, manager: Any) -> None:
         self._manager = manager
         self._streams: dict[str, asyncio.Queue[bytes]] = {}
-        intercept(manager, "_result_dispatcher", self._dispatch)
+        subscribe(manager, "_result_dispatcher", Subscriber.CACHE_FEED, self._dispatch)
 
     def count_ranks(self) -> int:
         return int(self._manager.elastic_worker_count)
@@ -100,7 +101,7 @@ class SchedulerFeed:
         # API servers subscribe to changes of the radix cache. To limit the rate of updates, each subscription waits in this list
         # for its minimum interval. It then moves to ``_log``, which answers it once the cache has changed.
         self._resting: list[_Order] = []
-        intercept(scheduler, "process_input_requests", self._process)
+        subscribe(scheduler, "process_input_requests", Subscriber.CACHE_FEED, self._process)
         if is_reporting_rank():
             parallel = get_parallel()
             self._rank = select_kv_publisher_dp_rank(parallel.attn_dp_size, parallel.attn_dp_rank, parallel.dp_rank)

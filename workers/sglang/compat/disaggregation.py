@@ -9,6 +9,7 @@ from typing import Any
 
 from sglang.srt.disaggregation.base.conn import BaseKVManager, BaseKVReceiver, BaseKVSender, KVArgs, KVPoll, KVTransferMetric
 from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer, KVTransferError
+from sglang.srt.disaggregation.decode import DecodePreallocQueue
 from sglang.srt.disaggregation.utils import ABORT_REASON_REQUEST
 from sglang.srt.environ import envs
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
@@ -18,6 +19,7 @@ from sglang.srt.utils.network import NetworkAddress
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 __all__ = [
     "ABORT_REASON_REQUEST",
@@ -86,12 +88,20 @@ def list_tail_slots(payload: list[int]) -> Any:
 def observe_transfers(queue: Any, role: Role, callback: Callable[[object, Any], None]) -> None:
     """Call ``callback(transfer, request)`` for each sender or receiver that ``queue`` creates. SGLang gives them no request."""
 
-    def observed(create: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
+    def create_sender(create: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
         created = create(req, *args, **kwargs)
-        callback(req.disagg_kv_sender if role.prefills else created.kv_receiver, req)
+        callback(req.disagg_kv_sender, req)
         return created
 
-    intercept(queue, "create_sender" if role.prefills else "_create_receiver_and_enqueue", observed)
+    def create_receiver(create: Callable[..., Any], owner: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
+        created = create(owner, req, *args, **kwargs)
+        callback(created.kv_receiver, req)
+        return created
+
+    if role.prefills:
+        intercept(queue, "create_sender", create_sender)
+    else:
+        subscribe(DecodePreallocQueue, "_create_receiver_and_enqueue", Subscriber.CORE, create_receiver)
 
 
 def defer_releases(queue: Any) -> None:

@@ -1,17 +1,27 @@
-"""The plugin's hooks. SGLang applies them in every process once all plugins are loaded, and only logs those that fail."""
+"""The patches of SGLang's start-up and configuration.
+
+Only the two that every server gets use SGLang's hook registry. That registry merely logs a hook that fails, and ignores later
+hooks for a target that any plugin has patched, so the others are applied directly.
+"""
 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum
+from functools import cache
+from types import ModuleType
 from typing import Any
 
-from sglang.srt.disaggregation.utils import TransferBackend
 from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 from sglang.srt.server_args import add_disagg_transfer_backend_choices
+
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
+from kvferry.workers.sglang.constants import BACKEND
 
 __all__ = [
     "add_model_info",
@@ -25,10 +35,22 @@ __all__ = [
     "validate_token_ids",
 ]
 
-_PACKAGE = "sglang.srt.disaggregation"
-_TOKENIZER = "sglang.srt.managers.tokenizer_manager.TokenizerManager"
-_QUEUES = ("prefill.PrefillBootstrapQueue", "decode.DecodePreallocQueue")
 _creating_queue: ContextVar[Any] = ContextVar("creating_queue")
+
+
+def observe_configuration(callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with the resolved ``ServerArgs``, which each process asks for at least once before it uses them."""
+
+    def observe(_: None, server_args: Any) -> None:
+        callback(server_args)
+
+    HookRegistry.register("sglang.srt.server_args.ServerArgs.resolve_once", observe, HookType.AFTER)
+
+
+@cache
+def add_backend_choice(backend: str) -> None:
+    """Let SGLang's command line accept ``--disaggregation-transfer-backend`` with the value ``backend``."""
+    add_disagg_transfer_backend_choices([backend])
 
 
 def add_transfer_backend(backend: str, get_class: Callable[[str], Any]) -> None:
@@ -37,21 +59,23 @@ def add_transfer_backend(backend: str, get_class: Callable[[str], Any]) -> None:
     ``get_class`` returns the backend's class for a role, such as the KV sender or receiver. Its argument is the string value of
     SGLang's ``KVClassType``.
     """
+    from sglang.srt.disaggregation import utils
 
     def get_kv_class(original: Callable[..., Any], transfer_backend: Enum, class_type: Enum) -> Any:
         return get_class(class_type.value) if transfer_backend.value == backend else original(transfer_backend, class_type)
 
-    def remember(queue: Any) -> None:
+    def remember(create: Callable[..., Any], queue: Any, /, *args: Any, **kwargs: Any) -> Any:
         _creating_queue.set(queue)
+        return create(queue, *args, **kwargs)
 
-    members = {each.name: each.value for each in TransferBackend} | {backend.upper(): backend}
-    create_enum: Any = Enum
-    extended = create_enum("TransferBackend", members, module=TransferBackend.__module__)
-    HookRegistry.register(f"{_PACKAGE}.utils.TransferBackend", extended, HookType.REPLACE)
-    HookRegistry.register(f"{_PACKAGE}.utils.get_kv_class", get_kv_class, HookType.AROUND)
-    for queue in _QUEUES:
-        HookRegistry.register(f"{_PACKAGE}.{queue}._init_kv_manager", remember, HookType.BEFORE)
-    add_disagg_transfer_backend_choices([backend])
+    # An enum cannot get another member, but it asks _missing_ for a value that it does not know.
+    member = object.__new__(utils.TransferBackend)
+    member._name_ = backend.upper()
+    member._value_ = backend
+    intercept(utils.TransferBackend, "_missing_", lambda find, value: member if value == backend else find(value))
+    _intercept_function(utils, "get_kv_class", get_kv_class)
+    _subscribe_to_queues(Subscriber.CORE, remember)
+    add_backend_choice(backend)
 
 
 def get_creating_queue() -> Any:
@@ -62,12 +86,13 @@ def get_creating_queue() -> Any:
 def observe_other_backends(backend: str, callback: Callable[[Any, Any], None]) -> None:
     """Call ``callback(queue, kv_args)`` in a scheduler once it has started a transfer backend other than ``backend``."""
 
-    def observe(manager: Any, queue: Any) -> None:
+    def observe(create: Callable[..., Any], queue: Any, /, *args: Any, **kwargs: Any) -> Any:
+        manager = create(queue, *args, **kwargs)
         if queue.transfer_backend.value != backend:
             callback(queue, getattr(manager, "kv_args", None))
+        return manager
 
-    for queue in _QUEUES:
-        HookRegistry.register(f"{_PACKAGE}.{queue}._init_kv_manager", observe, HookType.AFTER)
+    _subscribe_to_queues(Subscriber.AUDITS, observe)
 
 
 def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
@@ -76,12 +101,14 @@ def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
     HookRegistry.register(target, lambda handlers, _: handlers | {name: handler}, HookType.AFTER)
 
 
+@cache
 def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]) -> None:
     """If the server uses the transfer backend ``backend``, call ``check(input_ids, vocab_size)`` for each text-only prompt.
 
     Prompts with media are skipped, because their placeholder tokens may lie outside the vocabulary. The IDs are converted to an
     array once, for both the check and SGLang, whose own conversion is several times slower.
     """
+    from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
     def create(
         original: Callable[..., Any],
@@ -105,26 +132,21 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
             check(input_ids, manager.model_config.vocab_size)
         return original(manager, obj, input_text, input_ids, input_embeds, mm_inputs, *args, **kwargs)
 
-    HookRegistry.register(f"{_TOKENIZER}._create_tokenized_object", create, HookType.AROUND)
+    intercept(TokenizerManager, "_create_tokenized_object", create)
 
 
-def stream_first_token_at_once(backend: str, is_supported: Callable[[], bool]) -> None:
+def stream_first_token_at_once(server_args: Any) -> None:
     """Make a decode instance stream the first token as soon as the KV arrives, instead of after its first decode step.
 
-    This applies only if the server uses the transfer backend ``backend``, and the operator has not set SGLang's option
-    ``disaggregation_decode_first_token_stream``.
+    This applies only if the operator has not set SGLang's option, whose raw value ``server_args`` keeps.
     """
+    from sglang.srt.arg_groups.model_override_base import resolving_view
+    from sglang.srt.arg_groups.overrides import declare_resolution
 
-    def set_default(server_args: Any) -> None:
-        if server_args.disaggregation_transfer_backend != backend or not is_supported():
-            return
-        from sglang.srt.arg_groups.model_override_base import resolving_view
-        from sglang.srt.arg_groups.overrides import declare_resolution
-
-        if resolving_view(server_args).disaggregation_decode_first_token_stream is None:
-            declare_resolution(server_args, backend, disaggregation_decode_first_token_stream="admission")  # noqa: S106
-
-    HookRegistry.register("sglang.srt.arg_groups.pd_disaggregation_hook.handle_pd_disaggregation", set_default, HookType.BEFORE)
+    given = server_args.disaggregation_decode_first_token_stream
+    resolved = resolving_view(server_args).disaggregation_decode_first_token_stream
+    if given is None and resolved != "admission":
+        declare_resolution(server_args, BACKEND, disaggregation_decode_first_token_stream="admission")  # noqa: S106
 
 
 def record_kv_events(backend: str, is_wanted: Callable[[], bool]) -> None:
@@ -132,13 +154,14 @@ def record_kv_events(backend: str, is_wanted: Callable[[], bool]) -> None:
 
     This applies only if the server uses the transfer backend ``backend`` and ``is_wanted()`` is true.
     """
+    from sglang.srt.mem_cache import kv_cache_builder
 
     def build(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if _uses(backend) and is_wanted():
             kwargs["enable_kv_cache_events"] = True
         return original(*args, **kwargs)
 
-    HookRegistry.register("sglang.srt.mem_cache.kv_cache_builder.build_kv_cache", build, HookType.AROUND)
+    _intercept_function(kv_cache_builder, "build_kv_cache", build)
 
 
 def set_disconnect_interval(backend: str, seconds: float) -> None:
@@ -147,13 +170,13 @@ def set_disconnect_interval(backend: str, seconds: float) -> None:
     This applies only if the server uses the transfer backend ``backend`` and SGLANG_REQUEST_STATE_WAIT_TIMEOUT is not set.
     """
 
-    def configure(_: None, *__: object, **___: object) -> None:
+    def configure() -> None:
         from sglang.srt.managers import tokenizer_manager
 
-        if _uses(backend) and "SGLANG_REQUEST_STATE_WAIT_TIMEOUT" not in os.environ:
+        if "SGLANG_REQUEST_STATE_WAIT_TIMEOUT" not in os.environ:
             tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = seconds
 
-    HookRegistry.register(f"{_TOKENIZER}.__init__", configure, HookType.AFTER)
+    run_in_api_server(backend, configure)
 
 
 def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
@@ -163,21 +186,17 @@ def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
 
 def run_in_any_api_server(start: Callable[[str], None]) -> None:
     """Call ``start`` with the name of the transfer backend in each process that serves HTTP."""
-
-    def run(_: None, manager: Any, *__: object, **___: object) -> None:
-        start(manager.server_args.disaggregation_transfer_backend)
-
-    HookRegistry.register(f"{_TOKENIZER}.__init__", run, HookType.AFTER)
+    _observe_managers(lambda _: start(_get_backend()))
 
 
 def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> None:
     """If the server uses the transfer backend ``backend``, call ``callback`` with each new ``TokenizerManager``."""
 
-    def run(_: None, manager: Any, *__: object, **___: object) -> None:
+    def run(manager: Any) -> None:
         if _uses(backend):
             callback(manager)
 
-    HookRegistry.register(f"{_TOKENIZER}.__init__", run, HookType.AFTER)
+    _observe_managers(run)
 
 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
@@ -185,16 +204,49 @@ def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> N
 
     ``describe`` is called for each response, with SGLang's current serving settings.
     """
+    from sglang.srt.entrypoints import server_utils
+    from sglang.srt.runtime_context import get_serving
 
-    def extend(fields: dict[str, Any], *_: object, **__: object) -> dict[str, Any]:
-        from sglang.srt.runtime_context import get_serving
-
+    def extend(build: Callable[..., dict[str, Any]], /, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        fields = build(*args, **kwargs)
         return fields | describe(get_serving()) if _uses(backend) else fields
 
-    HookRegistry.register("sglang.srt.entrypoints.server_utils.build_model_info_fields", extend, HookType.AFTER)
+    _intercept_function(server_utils, "build_model_info_fields", extend)
+
+
+def _observe_managers(callback: Callable[[Any], None]) -> None:
+    from sglang.srt.managers.tokenizer_manager import TokenizerManager
+
+    def initialize(original: Callable[..., None], manager: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(manager, *args, **kwargs)
+        callback(manager)
+
+    subscribe(TokenizerManager, "__init__", Subscriber.CORE, initialize)
+
+
+def _subscribe_to_queues(subscriber: Subscriber, handler: Callable[..., Any]) -> None:
+    from sglang.srt.disaggregation.decode import DecodePreallocQueue
+    from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
+
+    for queue in (PrefillBootstrapQueue, DecodePreallocQueue):
+        subscribe(queue, "_init_kv_manager", subscriber, handler)
+
+
+def _intercept_function(module: ModuleType, name: str, handler: Callable[..., Any]) -> None:
+    """Intercept a module's function, also in the modules that have already imported it by name."""
+    original = getattr(module, name)
+    intercept(module, name, handler)
+    for importer in list(sys.modules.values()):
+        if type(importer) is ModuleType and vars(importer).get(name) is original:
+            setattr(importer, name, getattr(module, name))
+
+
+def _get_backend() -> str:
+    from sglang.srt.runtime_context import get_disagg
+
+    return str(get_disagg().disaggregation_transfer_backend)
 
 
 def _uses(backend: str) -> bool:
-    from sglang.srt.runtime_context import get_disagg
-
-    return bool(get_disagg().disaggregation_transfer_backend == backend)
+    """Return whether the current engine has ``backend``. A program can create engines with different ones in turn."""
+    return _get_backend() == backend

@@ -12,14 +12,17 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
+from sglang.srt.disaggregation.decode import DecodePreallocQueue
 from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import AbortReq, ShutdownReq
 from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, ListKind, move
 
 from kvferry.errors import StaleGrantError
 from kvferry.workers.engine_check import find_missing, intercept
-from kvferry.workers.sglang.compat import needs, runtime, steps
+from kvferry.workers.sglang.compat import runtime, steps
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import OFFER
+from kvferry.workers.sglang.features import needs
 
 __all__ = [
     "Releases",
@@ -71,7 +74,7 @@ def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
         text = _read(message)
         return original(message) if text is None else callback(message.rid, text)
 
-    intercept(manager, "_result_dispatcher", dispatch)
+    subscribe(manager, "_result_dispatcher", Subscriber.MOVES, dispatch)
 
 
 # --- Code for the schedulers of the instance that a running request leaves ---
@@ -116,7 +119,7 @@ def observe_orders(
         on_step(any(isinstance(each, ShutdownReq) for each in inputs))
         original([each for each in inputs if _read(each) is None])
 
-    intercept(scheduler, "process_input_requests", process)
+    subscribe(scheduler, "process_input_requests", Subscriber.MOVES, process)
 
 
 class Suspensions:
@@ -124,16 +127,13 @@ class Suspensions:
 
     ``offered`` is the live collection of those requests. They are taken out of SGLang's running batch. They are put back briefly
     whenever the scheduler handles input messages, so that SGLang's abort and pause commands find them.
-
-    Create this object before calling :func:`observe_orders`, which starts the migrations. Both patch the scheduler's input
-    handling. This order pauses a request as soon as its migration starts, before another decode step can change its state.
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
         self._scheduler = scheduler
         self._offered = offered
         self._batch: Any = None
-        intercept(scheduler, "process_input_requests", self._process)
+        subscribe(scheduler, "process_input_requests", Subscriber.SUSPENSIONS, self._process)
         intercept(scheduler, "get_new_prebuilt_batch", self._admit)
         intercept(scheduler, "is_fully_idle", self._is_idle)
 
@@ -217,8 +217,8 @@ class Releases:
             return original(req, **options)
 
         intercept(queue, "request_lists", lambda original: original() | {held.kind: held})
-        intercept(queue.scheduler.request_retirer, "release", release)
-        intercept(queue.scheduler.request_retirer, "retract", retract)
+        subscribe(queue.scheduler.request_retirer, "release", Subscriber.MOVES, release)
+        subscribe(queue.scheduler.request_retirer, "retract", Subscriber.MOVES, retract)
 
     def resume(self, request: Any) -> None:
         """Free a request's KV now, if that was deferred because the request finished while another instance could fetch it."""
@@ -295,8 +295,8 @@ def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) 
     SGLang gets the KV in the usual way, from the prefill instance in the request's bootstrap address.
     """
 
-    def create(original: Callable[..., Any], /, req: Any, *args: Any, **kwargs: Any) -> Any:
-        created = original(req, *args, **kwargs)
+    def create(original: Callable[..., Any], owner: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
+        created = original(owner, req, *args, **kwargs)
         if offer := (req.sampling_params.custom_params or {}).get(OFFER):
             created.kv_receiver = create_receiver(req, offer, created.kv_receiver)
         return created
@@ -304,7 +304,7 @@ def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) 
     def resolve(original: Callable[[Any], Any], /, req: Any) -> Any:
         return 0 if (req.sampling_params.custom_params or {}).pop(OFFER, None) else original(req)
 
-    intercept(queue, "_create_receiver_and_enqueue", create)
+    subscribe(DecodePreallocQueue, "_create_receiver_and_enqueue", Subscriber.MOVES, create)
     intercept(queue, "_resolve_prefill_dp_rank", resolve)
 
 

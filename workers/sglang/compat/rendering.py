@@ -8,8 +8,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
-from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.asgi import Message
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
 
@@ -33,7 +33,7 @@ class Renderer:
     def __init__(self, app: Any, manager: Any) -> None:
         self._route = app.router.app
         self._manager = manager
-        intercept(manager, "generate_request", self._generate)
+        subscribe(manager, "generate_request", Subscriber.RENDERING, self._generate)
 
     async def render(self, scope: Message, path: str, body: Any) -> Sequence[int]:
         """Return the prompt tokens of an API request to ``path``, or an empty sequence if SGLang rejects the request.

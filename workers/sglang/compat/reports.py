@@ -13,6 +13,7 @@ from kvferry.common.protocol.trails import REFUSAL_STATUS
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat.steps import finish_step, run_before_step
+from kvferry.workers.sglang.compat.subscriptions import Subscriber
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, get_tracker
 
 
@@ -26,7 +27,7 @@ def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
     streamer.has_additional_customized_info = True
     intercept(streamer, "build_additional_customized_info", _add_reports)
     intercept(streamer, "stream_output", _hold_earlier_output)
-    run_before_step(scheduler, partial(_check_step, scheduler, get_weights))
+    run_before_step(scheduler, Subscriber.FAILOVER, partial(_check_step, scheduler, get_weights))
 
 
 def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> None:

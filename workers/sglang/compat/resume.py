@@ -20,11 +20,10 @@ from sglang.srt.managers.mm_utils import extend_mrope_positions_for_retracted_re
 from sglang.srt.managers.scheduler import Scheduler
 
 from kvferry.common.protocol.trails import Computation, Difference, Output
-from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
-from kvferry.workers.sglang.compat import admission, runtime
+from kvferry.workers.sglang.compat import admission
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
-from kvferry.workers.sglang.request.inputs import label_request
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationTracker
 
 __all__ = ["install"]
@@ -36,8 +35,8 @@ def install(get_weights: Callable[[], str] = lambda: "") -> None:
 
     ``get_weights`` returns an identifier of the current model weights, or an empty string if their version is unknown.
     """
-    intercept(Scheduler, "_add_request_to_queue", partial(_add_request, get_weights))
-    intercept(DecodePreallocQueue, "_create_receiver_and_enqueue", _receive_output_kv)
+    subscribe(Scheduler, "_add_request_to_queue", Subscriber.FAILOVER, partial(_add_request, get_weights))
+    subscribe(DecodePreallocQueue, "_create_receiver_and_enqueue", Subscriber.FAILOVER, _receive_output_kv)
 
 
 def _add_request(
@@ -58,9 +57,6 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     # stage.
     req.sampling_params = copy.copy(req.sampling_params)
     req.sampling_params.custom_params = params or None
-    # Hash the request's LoRA adapter now, to compare it below with the previous instance's adapter. Another kvferry patch hashes
-    # it for every queued request, but may run after this one.
-    runtime.notify_of_request(label_request, scheduler, req)
     adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
     tracker = ComputationTracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
     req.kvferry_tracker = tracker

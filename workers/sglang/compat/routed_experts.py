@@ -22,6 +22,7 @@ from sglang.srt.managers.scheduler_components.batch_result_processor import Sche
 from sglang.srt.state_capturer.routed_experts import get_global_experts_capturer
 
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 __all__ = ["install"]
 
@@ -33,7 +34,7 @@ def install() -> None:
         _patch(scheduler)
         return original(scheduler, *args, **kwargs)
 
-    intercept(Scheduler, "_add_request_to_queue", enqueue)
+    subscribe(Scheduler, "_add_request_to_queue", Subscriber.ROUTED_EXPERTS, enqueue)
 
 
 @cache
@@ -41,12 +42,12 @@ def _patch(scheduler: Any) -> None:
     # On a decode instance, only preemptions need patches to keep routed_experts correct. Prefix cache hits do not, because a
     # decode instance returns no routed experts for prompt tokens.
     if scheduler.disaggregation_mode.value == "decode":
-        intercept(scheduler.request_retirer, "retract", partial(_keep_rows, scheduler))
+        subscribe(scheduler.request_retirer, "retract", Subscriber.ROUTED_EXPERTS, partial(_keep_rows, scheduler))
         intercept(SchedulerBatchResultProcessor, "_maybe_collect_routed_experts", _restore_rows)
     elif scheduler.enable_hierarchical_cache:
         slots = _CachedSlots(scheduler)
         intercept(scheduler.tree_cache, "init_load_back", slots.load)
-        intercept(scheduler.tree_cache, "checkpoint", slots.insert)
+        subscribe(scheduler.tree_cache, "checkpoint", Subscriber.ROUTED_EXPERTS, slots.insert)
         intercept(Req, "init_next_round_input", slots.match)
         intercept(Req, "_compute_max_prefix_len", _limit_hit)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from sglang.srt.configs.model_config import ModelConfig
@@ -16,7 +16,9 @@ from sglang.srt.runtime_context import get_model, get_parallel, get_server_args,
 from kvferry.common.protocol.formats import NO_DRAFTER
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 
 __all__ = [
     "gather_stages",
@@ -32,6 +34,8 @@ __all__ = [
     "read_draft_settings",
     "read_model_dtype",
 ]
+
+T = TypeVar("T")
 
 
 def read_model_dtype() -> Any:
@@ -89,6 +93,14 @@ def get_local_rank() -> int:
     return int(replica * ranks_per_host + (parallel.pp_rank * parallel.tp_size + parallel.tp_rank) % ranks_per_host)
 
 
+def gather(scheduler: Any, value: T) -> list[T]:
+    """All-gather ``value`` over the scheduler's attention TP ranks, which must all call this together."""
+    values = [value] * torch.distributed.get_world_size(scheduler.attn_tp_cpu_group)
+    if len(values) > 1:
+        torch.distributed.all_gather_object(values, value, group=scheduler.attn_tp_cpu_group)
+    return values
+
+
 def gather_stages(value: Any) -> list[Any]:
     """All-gather ``value`` over this rank's pipeline-parallel group, whose ranks must all call this together."""
     parallel = get_parallel()
@@ -140,13 +152,13 @@ def observe_requests(callback: Callable[[Any, Any], None]) -> None:
     """Call ``callback(request, lora_manager)`` before a request is queued. It may change the request's ``extra_key``."""
 
     def observed(enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
-        notify_of_request(callback, scheduler, req)
+        _notify_of_request(callback, scheduler, req)
         return enqueue(scheduler, req, *args, **kwargs)
 
-    intercept(Scheduler, "_add_request_to_queue", observed)
+    subscribe(Scheduler, "_add_request_to_queue", Subscriber.CORE, observed)
 
 
-def notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req: Any) -> None:
+def _notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req: Any) -> None:
     if req.lora_id is None:
         callback(req, None)
     else:
@@ -163,7 +175,7 @@ def protect_routed_experts() -> None:
     Raises ConfigError if the installed SGLang version cannot be patched.
     """
     if get_server_args().enable_return_routed_experts:
-        needs.require(needs.ROUTED_EXPERTS)
+        require_core(Place.ROUTED_EXPERTS)
         from kvferry.workers.sglang.compat import routed_experts
 
         routed_experts.install()

@@ -6,20 +6,17 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 
-def run_before_step(scheduler: Any, callback: Callable[[Any], None]) -> None:
-    """Call ``callback`` with the running batch before each decode step, and before SGLang preempts requests for that step.
-
-    Callbacks run in reverse order of registration.
-    """
+def run_before_step(scheduler: Any, subscriber: Subscriber, callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with the running batch before each decode step, and before SGLang preempts requests for that step."""
 
     def update(original: Callable[[Any], Any], /, batch: Any) -> Any:
         callback(batch)
         return original(batch)
 
-    intercept(scheduler, "update_running_batch", update)
+    subscribe(scheduler, "update_running_batch", subscriber, update)
 
 
 def finish_step(scheduler: Any) -> None:
@@ -49,7 +46,7 @@ def protect_retractions(scheduler: Any) -> None:
         if _has_step_in_flight(scheduler) and (retracts_at_random or lacks_memory(batch)):
             finish_step(scheduler)
 
-    run_before_step(scheduler, prepare)
+    run_before_step(scheduler, Subscriber.CORE, prepare)
 
 
 def _has_step_in_flight(scheduler: Any) -> bool:

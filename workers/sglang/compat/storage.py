@@ -3,9 +3,10 @@
 Importing this module checks that the installed SGLang is compatible, because no plugin hook runs before SGLang loads a backend.
 """
 
-from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 
-needs.require(needs.STORAGE)
+require_core(Place.STORE)
 
 from sglang.srt.configs.model_config import ModelConfig  # noqa: E402
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage  # noqa: E402

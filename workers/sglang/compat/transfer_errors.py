@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 from sglang.srt.entrypoints.anthropic import serving
 
@@ -10,6 +11,7 @@ from kvferry.common.protocol.retries import RUNNING_TIMEOUT, WAITING_TIMEOUT
 from kvferry.workers.engine_check import intercept
 
 
+@cache
 def report_transfer_errors() -> None:
     """Keep a failed hand-off's message in a non-streaming response, where SGLang says only "Internal server error".
 

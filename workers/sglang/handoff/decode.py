@@ -12,7 +12,6 @@ from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import DevicePath, Role
 from kvferry.workers.client import BlocksHeldError, IncomingHandoff
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.disaggregation import (
     BaseKVReceiver,
     KVPoll,
@@ -22,6 +21,8 @@ from kvferry.workers.sglang.compat.disaggregation import (
 )
 from kvferry.workers.sglang.compat.runtime import get_serving
 from kvferry.workers.sglang.compat.steps import protect_retractions
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff import bootstrap
 from kvferry.workers.sglang.handoff.bootstrap import PrefillInfo
 from kvferry.workers.sglang.handoff.pairing import Position
@@ -106,13 +107,13 @@ class DecodeManager(Manager):
     def _start(self) -> None:
         self.failed = {}
         if not self.has_only_attention:
-            needs.require(needs.STEPS)
+            require_core(Place.STATES)
             protect_retractions(self._queue.scheduler)
         if self.device_path is not DevicePath.STAGED:
             defer_releases(self._queue)
             self.enable_deferred_decode_kv_release = True
             if self.sizes.pp > 1:
-                needs.require(needs.DIRECT_STAGES)
+                require_core(Place.DIRECT_PIPELINE)
                 self._agreed_rooms = agree_on_releases(self._queue, self._is_quiescent)
         self.prefill_info_table: dict[str, PrefillInfo] = {}
         self._lookups: dict[str, Future[PrefillInfo]] = {}

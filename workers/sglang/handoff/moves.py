@@ -22,14 +22,15 @@ from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.features import report_off
 from kvferry.workers.sglang.audit.scheduler import audit_move
 from kvferry.workers.sglang.compat import moves as compat
-from kvferry.workers.sglang.compat import needs
-from kvferry.workers.sglang.compat.audit import gather
 from kvferry.workers.sglang.compat.disaggregation import KVPoll
-from kvferry.workers.sglang.compat.runtime import read_draft_settings
+from kvferry.workers.sglang.compat.runtime import gather, read_draft_settings
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
+from kvferry.workers.sglang.compat.subscriptions import Subscriber
+from kvferry.workers.sglang.features import check_part
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.decode import DecodeManager, Receiver
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import pack_metadata, unpack_metadata
@@ -78,7 +79,7 @@ class Moves:
         self._releases = compat.Releases(queue, self._senders.__contains__, self._end)
         compat.observe_orders(self._scheduler, self._offer, self._poll, self._withdraw)
         compat.receive_offers(queue, self._create_receiver)
-        run_before_step(self._scheduler, self._free_memory)
+        run_before_step(self._scheduler, Subscriber.MOVES, self._free_memory)
 
     def _prepare_caches(self) -> bool:
         """Patch SGLang so that a request's sliding windows or recurrent states stay intact while another instance reads them.
@@ -91,7 +92,7 @@ class Moves:
         if not self._manager.has_groups:
             return True
         has_only_attention = self._manager.has_only_attention
-        if not check_needs(OptionalFeature.MOVES_WITH_KV, needs.WINDOW_MOVES if has_only_attention else needs.STATE_MOVES):
+        if not check_part(OptionalFeature.MOVES_WITH_KV, Place.WINDOWS if has_only_attention else Place.STATES):
             return False
         if not has_only_attention:
             self._suspensions = compat.Suspensions(self._scheduler, self._senders)

@@ -10,15 +10,12 @@ from concurrent.futures import Future
 from itertools import count
 from typing import Any, NoReturn
 
-from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import OutgoingHandoff
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.features import check_needs
 from kvferry.workers.handoff.sender import join_events
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.disaggregation import (
     BaseKVSender,
     KVPoll,
@@ -28,9 +25,10 @@ from kvferry.workers.sglang.compat.disaggregation import (
     envs,
     get_disagg,
 )
-from kvferry.workers.sglang.compat.early_sends import send_loaded_prefixes
 from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving
 from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff import bootstrap
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata
@@ -106,10 +104,8 @@ class PrefillManager(Manager):
         # reused.
         self.numbers = count()
         if parallel.pp_size > 1:
-            needs.require(needs.PIPELINE)
+            require_core(Place.PIPELINE)
             self.stages = StageStates(parallel)
-        if self._queue.scheduler.enable_hierarchical_cache and check_needs(OptionalFeature.EARLY_SENDS, needs.EARLY_SENDS):
-            send_loaded_prefixes(self._queue.scheduler)
         threading.Thread(target=self._keep_registered, name="kvferry-bootstrap", daemon=True).start()
 
     def _keep_registered(self) -> None:

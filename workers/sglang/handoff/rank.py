@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import replace
@@ -22,17 +22,14 @@ from kvferry.workers.client import Client, Engine, KVSpec
 from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.routes import Routes
-from kvferry.workers.sglang.audit import install_audit
 from kvferry.workers.sglang.cache.groups import Groups
 from kvferry.workers.sglang.cache.pools import check_options, check_stages, view_entries, view_layers
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.disaggregation import (
     ABORT_REASON_REQUEST,
     BaseKVManager,
     KVPoll,
     KVTransferError,
     envs,
-    get_disagg,
     observe_transfers,
     run_when_idle,
 )
@@ -44,6 +41,8 @@ from kvferry.workers.sglang.compat.runtime import (
     list_kv_settings,
     protect_routed_experts,
 )
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.identity.weights import get_identity
 from kvferry.workers.sglang.request.inputs import Inputs, describe_inputs
@@ -91,10 +90,7 @@ class IdleWaiter:
             self._poller.register(source, events)
         is_alone = get_parallel().tp_size == get_parallel().pp_size == 1
         self._sees_all_work = bool(inputs) and is_alone and not scheduler.enable_hierarchical_cache
-        # Let the idle scheduler sleep only if SGLang polls transfers in every loop iteration. With a longer polling interval, it
-        # would sleep several times between two polls, and so notice finished transfers late.
-        if get_disagg().disaggregation_decode_polling_interval <= 1:
-            run_when_idle(scheduler, self._wait)
+        run_when_idle(scheduler, self._wait)
 
     def watch(self, job: J) -> J:
         """Let SGLang's idle scheduler sleep instead of busy-polling the hand-off ``job``.
@@ -140,7 +136,7 @@ class Manager(BaseKVManager):
         self.device_path = _read_device_path()
         self._queue = queue
         if self.device_path is not DevicePath.STAGED:
-            needs.require(needs.DIRECT_PATHS)
+            require_core(Place.DIRECT_PATH)
         protect_routed_experts()
         self.identity = get_identity()
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
@@ -189,9 +185,9 @@ class Manager(BaseKVManager):
             engine=engine,
             timeout=_ATTACH_SECONDS,
         )
-        self.watch = IdleWaiter(scheduler).watch
+        # Each new background job passes through this function, which a feature may replace.
+        self.watch: Callable[[J], J] = lambda job: job
         observe_transfers(queue, self.role, _bind_request)
-        install_audit(queue, args)
         self._start()
 
     @property
@@ -309,7 +305,7 @@ class Transfer:
 
 
 def _describe_groups(queue: Any, args: Any) -> Groups:
-    needs.require(needs.STATES)
+    require_core(Place.CACHE_GROUPS)
     check_stages(gather_stages(type(queue.scheduler.token_to_kv_pool_allocator).__name__))
     log.info("handing off cache groups: %s", ", ".join(["kv", *(each.value for each in args.state_types)]))
     return Groups(*view_entries(queue, args), gather_stages)

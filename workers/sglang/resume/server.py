@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -15,16 +14,15 @@ import msgspec
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
-from kvferry.workers.adapter_receipts import ReceiptMiddleware
-from kvferry.workers.engine_check import find_missing, intercept
-from kvferry.workers.features import check_needs, report_off
-from kvferry.workers.liveness import LivenessMiddleware
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off
 from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
-from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.resume.timing import TokenizeTimer
-from kvferry.workers.sglang.compat import needs, rendering
+from kvferry.workers.sglang.api_server import ApiServer, StatusAdapter, get_api_server
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
+from kvferry.workers.sglang.features import check_part
+from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
 from kvferry.workers.sglang.resume.request_check import RequestCheck, drop_forged_params
@@ -38,48 +36,19 @@ _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 
 
 def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callable[[str], None] = lambda _: None) -> None:
-    """Add kvferry's middleware inside SGLang's own, and therefore behind its authentication. The server may already have started.
+    """Make the API server of ``manager`` record and resume requests. Call this before it serves its first request.
 
     ``make_offer`` takes a running request's ``ReqState``, and makes its KV available for another instance to fetch. ``withdraw``
     cancels that, given the name of the returned ``Offer``.
     """
-    # SGLang's HTTP server module, or None in an offline engine, which does not import it.
-    server = sys.modules.get("sglang.srt.entrypoints.http_server")
-    adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
-    if server:
-        adapter.can_render = _add_rendering(server.app, manager)
-        adapter.has_feed = _add_feed(server.app, manager)
-        app = extend_aborts(server.app.router.middleware_stack, manager)
-        app = TokenizeTimer(app, manager, "_send_one_request")
-        app = ReceiptMiddleware(app)
-        servers = connect_servers(manager.config_value("tokenizer_worker_num"))
-        if check_needs(OptionalFeature.LIVENESS, needs.LIVENESS):
-            # SGLang's watchdog detects a hung scheduler only during a batch, so kvferry adds its own check. That waits twice as
-            # long, so that SGLang's watchdog, which logs more detail, fires first.
-            app = LivenessMiddleware(app, servers, manager.get_internal_state, 2 * manager.config_value("watchdog_timeout"))
-        server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
-
-
-def _add_feed(app: Any, manager: Any) -> bool:
-    """Add the HTTP route that streams prefix cache changes to routers. Return False if this SGLang cannot support it."""
-    if not check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
-        return False
-    from kvferry.workers.feed.route import add_feed_route
-    from kvferry.workers.sglang.compat.cache_feed import SchedulerClient
-
-    add_feed_route(app, SchedulerClient(manager))
-    return True
-
-
-def _add_rendering(app: Any, manager: Any) -> bool:
-    """Add the HTTP route that gives routers a request's prompt tokens. Return False if this SGLang cannot support it."""
-    if not check_needs(OptionalFeature.RENDERING, needs.RENDERING):
-        return False
-    # Import locally, so that only a process that serves HTTP needs Starlette.
-    from kvferry.workers.rendering import add_render_route
-
-    add_render_route(app, rendering.PATHS, rendering.Renderer(app, manager).render)
-    return True
+    server = get_api_server(manager)
+    adapter = ServerAdapter(server)
+    server.adapter = adapter
+    server.announced |= {Feature.RESUME, Feature.PROOF}
+    if make_offer:
+        adapter.enable_offers(make_offer, withdraw)
+    if server.app is not None:
+        server.stack = extend_aborts(server.stack, manager)
 
 
 @dataclass(slots=True)
@@ -91,52 +60,38 @@ class _Request:
     state: Any = None
 
 
-class ServerAdapter:
-    """Gives kvferry's engine-independent middleware for resuming requests access to SGLang's API server.
+class ServerAdapter(StatusAdapter):
+    """Gives kvferry's engine-independent middleware for resuming requests access to SGLang's API server."""
 
-    It implements :class:`~kvferry.workers.resume.middleware.Adapter`. ``state`` is ``app.state`` of SGLang's FastAPI application.
-    """
-
-    def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None, withdraw: Callable[[str], None]) -> None:
-        self._manager = manager
-        self._state = state
-        self._make_offer = make_offer
-        self._withdraw = withdraw
-        self.can_render = False
-        self.has_feed = False
+    def __init__(self, server: ApiServer) -> None:
+        super().__init__(server)
+        manager = server.manager
+        self._make_offer: _MakeOffer | None = None
+        self._withdraw: Callable[[str], None] = lambda _: None
+        self._can_record_responses = False
         self._settings = Settings(manager)
         self._is_incremental = bool(manager.config_value("incremental_streaming_output"))
         self._requests: dict[Stream, _Request] = {}
-        intercept(manager, "generate_request", self._generate)
-        intercept(manager, "_send_one_request", self._submit)
+        subscribe(manager, "generate_request", Subscriber.FAILOVER, self._generate)
+        subscribe(manager, "_send_one_request", Subscriber.FAILOVER, self._submit)
         intercept(manager, "update_request_meta_info", _take_reports)
 
-    def start(self, _: ResumeMiddleware) -> set[Feature]:
-        if not self.can_record("/v1/responses"):
-            reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
-            report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
-        self._keep_model_name()
-        features = {Feature.RESUME, Feature.PROOF}
-        if self.has_feed:
-            features.add(Feature.RUNS)
-        if self.can_render:
-            features.add(Feature.RENDER)
-        return features | {Feature.OFFERS} if self._make_offer else features
+    def enable_offers(self, make_offer: _MakeOffer, withdraw: Callable[[str], None]) -> None:
+        """Let requests move with their KV. The arguments are those of :func:`install`."""
+        self._make_offer = make_offer
+        self._withdraw = withdraw
+        self._server.announced.add(Feature.OFFERS)
 
-    def list_conditions(self) -> list[Feature]:
-        # After SIGTERM, tell routers that the instance is shutting down. kvferry need not delay the shutdown, because SGLang
-        # itself waits for running requests to end.
-        if self._manager.gracefully_exit:
-            return [Feature.LEAVING]
-        return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]
+    def start(self, middleware: ResumeMiddleware) -> set[Feature]:
+        self._can_record_responses = self._prepare_responses()
+        return super().start(middleware)
 
     def can_record(self, path: str) -> bool:
         """Return whether responses on the HTTP ``path`` can be resumed on another instance.
 
         With a tool server, those on ``/v1/responses`` cannot, because resuming would run their tool calls again.
         """
-        responses = getattr(self._state, "openai_serving_responses", None)
-        return not (path.endswith("/v1/responses") and getattr(responses, "tool_server", None))
+        return self._can_record_responses or not path.endswith("/v1/responses")
 
     def take_snapshot(self, stream: Stream) -> Record | None:
         """Return a non-streaming request's output so far, for migration to another instance, or None if there is none.
@@ -161,23 +116,26 @@ class ServerAdapter:
             await stream.flush_at(offer.num_output_tokens)
         return offer
 
-    def note_event(self, stream: Stream, event: bytes) -> None:
-        """Ignore a server-sent event of the response.
+    def _prepare_responses(self) -> bool:
+        """Prepare SGLang's handler of ``/v1/responses`` for failover. Return False, and report why, if that is not safe."""
+        responses = getattr(self._server.app.state, "openai_serving_responses", None)
+        if responses is None:  # SGLang keeps running if it cannot create this handler.
+            reason = "the server has no openai_serving_responses to handle /v1/responses; other routes fail over"
+            report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
+            return False
+        if not check_part(OptionalFeature.FAILOVER, Place.RESPONSES):
+            return False
+        self._keep_model_name(responses)
+        if responses.tool_server:
+            reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
+            report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
+        return not responses.tool_server
 
-        The hook lets an engine update the IDs of stored Responses API results. SGLang does not need that, because routers do not
-        let clients refer to its stored responses.
-        """
-
-    def _keep_model_name(self) -> None:
+    def _keep_model_name(self, responses: Any) -> None:
         """Keep the served model name valid on ``/v1/responses``.
 
         After a weight update from disk, SGLang would accept only the new path, and refuse the streams that fail over.
         """
-        if (responses := getattr(self._state, "openai_serving_responses", None)) is None:
-            return
-        if missing := find_missing(needs.MODEL_NAMES):
-            report_off(OptionalFeature.FAILOVER, f"/v1/responses needs {missing[0].name} after a weight update from disk")
-            return
         name = self._manager.config_value("served_model_name")
         intercept(responses, "_known_model_names", lambda list_names: {name, *list_names()})
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.workers.sglang.features.needs import WATERMARK_OPTIONS
 
 # These patterns detect tool definitions and media URLs in a request's JSON body without parsing it. The text of a chat message
 # cannot match them, because quotes inside JSON strings are escaped.
@@ -24,10 +25,6 @@ _GRAMMAR_OPTIONS = (
     "constrained_json_whitespace_pattern",
     "constrained_json_disable_any_whitespace",
     "constrained_json_max_whitespace_cnt",
-)
-_WATERMARK_OPTIONS = (
-    "algorithm key key_b keys context_window mixing_probability max_probability default_enabled enforce_all "
-    "ngram_len num_candidates context_history_size skip_first_ngram_calls"
 )
 _WATERMARK_HASH_ROUNDS = 200_000
 
@@ -56,7 +53,7 @@ class _Sampling(msgspec.Struct):
 
 def describe_sampling(params: Any) -> dict[str, Any]:
     """Return the sampling settings that a resumed request must keep, from normalized ``SamplingParams``."""
-    values = {name: getattr(params, name) for name in _Sampling.__struct_fields__ if hasattr(params, name)}
+    values = {name: getattr(params, name) for name in _Sampling.__struct_fields__}
     if values.get("stop_token_ids"):
         values["stop_token_ids"] = sorted(values["stop_token_ids"])
     return values
@@ -109,22 +106,19 @@ class Settings:
             settings["stop strings"] = hash_values(sorted(params.stop_strs), sorted(params.stop_regex_strs))
         if params.logit_bias:
             settings["logit bias"] = hash_values(sorted(params.logit_bias.items()))
-        if any(grammars := [getattr(params, name, None) for name in _GRAMMARS]):
+        if any(grammars := [getattr(params, name) for name in _GRAMMARS]):
             settings["grammar"] = hash_values(grammars, self._grammar_options)
         if media is not None:
             # A URL can yield other content when the next instance downloads it, so for a request with media URLs, that instance
             # must also match SGLang's hashes of the media. Inline media cannot change, and their hashes are left out: they also
             # depend on the model's path, and so could make an instance refuse equal media.
-            downloads = getattr(media, "mm_items", ()) if _MEDIA_URL.search(body) else ()
-            settings["media"] = hash_values(self._media_options, [getattr(item, "identity", None) for item in downloads])
+            downloads = media.mm_items if _MEDIA_URL.search(body) else ()
+            settings["media"] = hash_values(self._media_options, [item.identity for item in downloads])
         return {name: value for name, value in settings.items() if value}
 
     def _read(self, name: str) -> str:
-        """Return an SGLang server option as text, which is empty if it is off or the installed SGLang does not have it."""
-        try:
-            return str(self._manager.config_value(name) or "")
-        except ValueError:
-            return ""
+        """Return an SGLang server option as text, which is empty if it is off."""
+        return str(self._manager.config_value(name) or "")
 
     def _hash_watermark(self) -> str:
         """Hash SGLang's text watermarking options, so that an instance that resumes a request can compare them with its own.
@@ -134,7 +128,7 @@ class Settings:
         """
         if not self._read("enable_watermark"):
             return ""
-        options = [self._read(f"watermark_{name}") for name in _WATERMARK_OPTIONS.split()]
+        options = [self._read(f"watermark_{name}") for name in WATERMARK_OPTIONS.split()]
         return hashlib.pbkdf2_hmac("sha256", repr(options).encode(), b"kvferry watermark", _WATERMARK_HASH_ROUNDS, 8).hex()
 
 

@@ -11,7 +11,6 @@ from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts
 from kvferry.workers.session.sidecar_options import read_sidecar_variable
-from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import (
     get_host_address,
     get_local_rank,
@@ -20,6 +19,8 @@ from kvferry.workers.sglang.compat.runtime import (
     get_socket_dir,
     is_ray_actor,
 )
+from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features.places import Place
 
 __all__ = ["ensure_sidecar"]
 
@@ -32,7 +33,7 @@ def ensure_sidecar() -> str:
     """
     if (options := read_sidecar_variable(os.environ)) is None:
         return get_socket_dir()
-    needs.require(needs.MANAGED_SIDECAR)
+    require_core(Place.MANAGED_SIDECAR)
     serving = get_serving()
     node_rank = get_parallel().node_rank
     given = options.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR")

@@ -6,9 +6,9 @@ from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, Protoc
 from kvferry.transfer.ranks import source_ranks
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.handoff.routes import Routes
-from kvferry.workers.sglang import plugin
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata, unpack_metadata
+from kvferry.workers.sglang.request.token_ids import check_token_ids
 
 
 def test_each_prefill_rank_is_either_read_for_its_kv_heads_or_listed_once_as_unneeded():
@@ -80,5 +80,5 @@ def test_handoff_messages_stay_wire_compatible_with_the_previous_kvferry_version
 @pytest.mark.parametrize("token", [-1, 260, 2**70])
 def test_tokens_outside_the_vocabulary_are_refused(token):
     with pytest.raises(ValueError, match=f"token ID {token} is outside"):
-        plugin._check_token_ids([1, token, 2], 260)
-    plugin._check_token_ids([0, 259], 260)
+        check_token_ids([1, token, 2], 260)
+    check_token_ids([0, 259], 260)

@@ -1,0 +1,41 @@
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from kvferry.workers.sglang import plugin
+
+STORE = '{"class_name": "KvferryStorage"}'
+
+
+@pytest.mark.parametrize(
+    ("mode", "backend", "storage", "variable", "expected"),
+    [
+        ("null", "mooncake", None, "KVFERRY_ADMIN_KEY", []),
+        ("decode", "nixl", None, "KVFERRY_FEATURES", []),
+        ("null", "mooncake", '{"class_name": "Other"}', None, []),
+        ("null", "mooncake", "@missing.json", None, []),
+        ("null", "mooncake", STORE, None, ["reports"]),
+        ("null", "mooncake", "@store.json", None, ["reports"]),
+        ("null", "mooncake", "", "KVFERRY_SOCKET_DIR", ["reports"]),
+        ("decode", "nixl", None, "KVFERRY_ADMIN_KEY", ["reports", "beside_other_backend"]),
+        ("decode", "kvferry", None, "KVFERRY_ADMIN_KEY", ["reports", "backend"]),
+    ],
+)
+def test_only_a_configured_server_is_patched(monkeypatch, tmp_path, mode, backend, storage, variable, expected):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "store.json").write_text(STORE)
+    started = mock.Mock()
+    for name in ("reports", "backend", "beside_other_backend"):
+        monkeypatch.setattr(plugin, f"_start_{name}", getattr(started, name))
+    monkeypatch.setattr(plugin, "open_journal", mock.Mock())
+    args = SimpleNamespace(
+        disaggregation_mode=mode,
+        disaggregation_transfer_backend=backend,
+        enable_hierarchical_cache=storage is not None,
+        hicache_storage_backend="dynamic" if storage else None,
+        hicache_storage_backend_extra_config=storage or None,
+    )
+    with mock.patch.dict("os.environ", {variable: "a-value"} if variable else {}, clear=True):
+        plugin._configure(args)
+    assert [name for name, *_ in started.mock_calls] == expected

@@ -1,0 +1,385 @@
+"""The features of the SGLang adapter. ``compat.subscriptions`` has the order in which they get a method that they share."""
+
+from __future__ import annotations
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.features.declarations import Feature, Part
+from kvferry.workers.sglang.features import needs
+from kvferry.workers.sglang.features.core import QUEUE_PATCHES, declare_patches
+from kvferry.workers.sglang.features.needs import DECODE_QUEUE, RADIX_CACHE, RETIRER, SCHEDULER, TOKENIZER
+from kvferry.workers.sglang.features.places import Place
+
+_IN_PROCESS = "kvferry.workers.sglang.startup.process:"
+_IN_SERVER = "kvferry.workers.sglang.startup.server:"
+_IN_SCHEDULER = "kvferry.workers.sglang.startup.scheduler:"
+
+_MESSAGES = "messages of plugins between the API server and the schedulers"
+_LEASES = "a way to keep a request's pages allocated"
+_RESUMPTION = "requests that start with earlier output"
+
+_FAILOVER = Feature(
+    OptionalFeature.FAILOVER,
+    without="No request moves, and only plain text fails over.",
+    needs=needs.RESUME,
+    parts=(
+        Part(
+            Place.TOKENIZER,
+            patches=declare_patches(
+                "to record, resume and abort a request under the ID that its client knows",
+                {
+                    TOKENIZER: "generate_request _send_one_request update_request_meta_info abort_request",
+                    "managers.tokenizer_manager:ReqState.": "append_text",
+                },
+                replacement=_RESUMPTION,
+            ),
+            start=f"{_IN_SERVER}start_failover",
+        ),
+        Part(
+            Place.RESPONSES,
+            needs.RESPONSES,
+            declare_patches(
+                "to accept the model's name after a weight update from disk",
+                {"entrypoints.openai.serving_responses:OpenAIServingResponses.": "_known_model_names"},
+                replacement="a served name that survives weight updates",
+            ),
+        ),
+        Part(
+            Place.SCHEDULER,
+            patches=declare_patches(
+                "to restore earlier output, and to report the weights behind each token",
+                {
+                    SCHEDULER: "_add_request_to_queue update_running_batch",
+                    DECODE_QUEUE: "_create_receiver_and_enqueue",
+                    "managers.scheduler_components.output_streamer:SchedulerOutputStreamer.": "stream_output "
+                    "has_additional_customized_info build_additional_customized_info",
+                },
+                replacement=_RESUMPTION,
+            ),
+            start=f"{_IN_SCHEDULER}start_failover",
+        ),
+    ),
+)
+
+_MOVE_ADMISSION = Feature(
+    OptionalFeature.MOVE_ADMISSION,
+    without="A request can move to an instance that has no room for it, and then waits there.",
+    requires=(OptionalFeature.FAILOVER,),
+    parts=(Part(Place.DECODE, needs.ROOM, start=f"{_IN_SCHEDULER}start_move_admission"),),
+)
+
+_MOVES_WITH_KV = Feature(
+    OptionalFeature.MOVES_WITH_KV,
+    without="A prefill instance recomputes the KV of a request that moves.",
+    requires=(OptionalFeature.FAILOVER,),
+    needs=needs.MOVES,
+    parts=(
+        Part(
+            Place.TOKENIZER,
+            patches=declare_patches("to receive offers of KV", {TOKENIZER: "_result_dispatcher"}, replacement=_MESSAGES),
+            start=f"{_IN_SERVER}start_moves",
+        ),
+        Part(
+            Place.DECODE,
+            patches=(
+                *declare_patches("to receive orders to offer KV", {SCHEDULER: "process_input_requests"}, replacement=_MESSAGES),
+                *declare_patches(
+                    "to keep offered pages while memory allows",
+                    {RETIRER: "release retract", DECODE_QUEUE: "request_lists", SCHEDULER: "update_running_batch"},
+                    replacement=_LEASES,
+                ),
+                *declare_patches(
+                    "to receive KV from another decode instance",
+                    {DECODE_QUEUE: "_create_receiver_and_enqueue _resolve_prefill_dp_rank"},
+                    replacement="a choice of receiver for each request",
+                ),
+            ),
+            start=f"{_IN_SCHEDULER}start_moves",
+        ),
+        Part(
+            Place.WINDOWS,
+            needs.WINDOW_MOVES,
+            declare_patches(
+                "to keep an offered window", {"managers.schedule_batch:ScheduleBatch.": "_evict_swa"}, replacement=_LEASES
+            ),
+        ),
+        Part(
+            Place.STATES,
+            needs.STATE_MOVES,
+            declare_patches(
+                "to suspend a request while its state is offered",
+                {SCHEDULER: "process_input_requests get_new_prebuilt_batch is_fully_idle"},
+                replacement="a way to pause one request",
+            ),
+        ),
+    ),
+)
+
+_AUDITS = Feature(
+    OptionalFeature.AUDITS,
+    without="Neither `kvferry verify` nor the continuous audit can check the instance's KV.",
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            needs.STATES + needs.AUDIT,
+            (
+                *declare_patches(
+                    "to find audited requests, and to read their KV and metadata when those are complete",
+                    {
+                        SCHEDULER: "_add_request_to_queue process_batch_result_disagg_prefill _get_new_prebuilt_batch",
+                        "disaggregation.": "utils:MetadataBuffers.set_buf decode:DecodeTransferQueue._commit_transfer_to_req",
+                    },
+                    replacement="notifications of a request's progress",
+                ),
+                *declare_patches(
+                    "to keep pages until they are read",
+                    {SCHEDULER: "request_lists process_input_requests update_running_batch", RETIRER: "release retract"},
+                    replacement=_LEASES,
+                ),
+                *declare_patches(
+                    "to load a cached prompt from the store",
+                    {"mem_cache.utils:": "storage_namespace_seed"},
+                    replacement="a request option that skips the radix cache",
+                ),
+            ),
+            start=f"{_IN_SCHEDULER}start_audits",
+        ),
+        Part(
+            Place.STORED_STATES,
+            needs.STORED_STATE_AUDIT,
+            declare_patches(
+                "to copy a state before a step overwrites it",
+                {
+                    SCHEDULER: "run_batch",
+                    RADIX_CACHE: "checkpoint",
+                    "model_executor.model_runner:ModelRunner.": "_maybe_execute_deferred_mamba_cow_and_clear",
+                },
+                replacement="notifications of cached and loaded states",
+            ),
+        ),
+        Part(Place.OTHER_BACKEND, needs.OTHER_BACKENDS, QUEUE_PATCHES, start=f"{_IN_PROCESS}start_audits"),
+        Part(Place.AUDITED_SCHEDULER, needs.HANDOFFS),
+    ),
+)
+
+_CACHE_FEED = Feature(
+    OptionalFeature.CACHE_FEED,
+    without="Routers need SGLang's KV events to know what the instance caches.",
+    needs=needs.CACHE_FEED,
+    parts=(
+        Part(
+            Place.BACKEND,
+            patches=declare_patches(
+                "to record KV events without publishing them",
+                {"mem_cache.kv_cache_builder:": "build_kv_cache"},
+                replacement="subscribers to KV events within the scheduler",
+            ),
+            start=f"{_IN_PROCESS}start_cache_feed",
+        ),
+        Part(
+            Place.HTTP_SERVER,
+            patches=declare_patches("to receive cache changes", {TOKENIZER: "_result_dispatcher"}, replacement=_MESSAGES),
+            start=f"{_IN_SERVER}start_cache_feed",
+        ),
+        Part(
+            Place.SCHEDULER,
+            patches=(
+                *declare_patches("to receive subscriptions", {SCHEDULER: "process_input_requests"}, replacement=_MESSAGES),
+                *declare_patches(
+                    "to read KV events with their adapters' names",
+                    {SCHEDULER: "_record_kv_event_lora_name", "mem_cache.base_prefix_cache:BasePrefixCache.": "take_events"},
+                    replacement="subscribers to KV events within the scheduler",
+                ),
+            ),
+            start=f"{_IN_SCHEDULER}start_cache_feed",
+        ),
+    ),
+)
+
+_FIRST_TOKEN = Feature(
+    OptionalFeature.FIRST_TOKEN,
+    without="The first token waits for the second, unless `--disaggregation-decode-first-token-stream` is `admission`.",
+    parts=(Part(Place.BACKEND, needs.FIRST_TOKEN, start=f"{_IN_PROCESS}FirstToken"),),
+)
+
+_EARLY_SENDS = Feature(
+    OptionalFeature.EARLY_SENDS,
+    without="A prefix that HiCache loads is sent only after the forward pass.",
+    parts=(
+        Part(
+            Place.HICACHE_PREFILL,
+            needs.EARLY_SENDS,
+            declare_patches(
+                "to send a prefix once it is on the device",
+                {SCHEDULER: "maybe_send_cached_prefix"},
+                replacement="senders that get the events of HiCache's loads",
+            ),
+            start=f"{_IN_SCHEDULER}start_early_sends",
+        ),
+    ),
+)
+
+_IDLE_WAITS = Feature(
+    OptionalFeature.IDLE_WAITS,
+    without="A scheduler that waits for hand-offs spins, and competes with the threads that move them.",
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            needs.IDLE_WAITS,
+            declare_patches(
+                "to sleep until a hand-off ends",
+                {SCHEDULER: "on_idle"},
+                replacement="a file descriptor with which a backend wakes the scheduler",
+            ),
+            start=f"{_IN_SCHEDULER}start_idle_waits",
+        ),
+    ),
+)
+
+_TOKEN_CHECK = Feature(
+    OptionalFeature.TOKEN_CHECK,
+    without="A token ID outside the vocabulary crashes the scheduler, and that of each instance on which a router retries.",
+    parts=(
+        Part(
+            Place.TOKENIZER,
+            needs.TOKEN_CHECK,
+            declare_patches(
+                "to refuse an unknown token ID with status 400",
+                {TOKENIZER: "_create_tokenized_object"},
+                replacement="a check in SGLang",
+            ),
+            start=f"{_IN_SERVER}start_token_check",
+        ),
+    ),
+)
+
+_FAST_DISCONNECTS = Feature(
+    OptionalFeature.FAST_DISCONNECTS,
+    without="A request keeps its KV for up to 4 s after its client has left, unless `SGLANG_REQUEST_STATE_WAIT_TIMEOUT` is set.",
+    parts=(
+        Part(
+            Place.BACKEND,
+            patches=declare_patches(
+                "to free KV soon after a client has left",
+                {"managers.tokenizer_manager:": "_REQUEST_STATE_WAIT_TIMEOUT"},
+                replacement="an abort at the moment of the disconnect",
+            ),
+            start=f"{_IN_PROCESS}start_fast_disconnects",
+        ),
+    ),
+)
+
+_WEIGHT_STATUS = Feature(
+    OptionalFeature.WEIGHT_STATUS,
+    without="Routers keep choosing an instance whose weights are unidentified, although its hand-offs are refused.",
+    parts=(
+        Part(
+            Place.BACKEND,
+            needs.WEIGHT_STATUS,
+            declare_patches(
+                "to report unidentified weights in `/model_info`",
+                {"entrypoints.server_utils:": "build_model_info_fields"},
+                replacement="a weight version that changes with every update",
+            ),
+            start=f"{_IN_PROCESS}start_weight_status",
+        ),
+    ),
+)
+
+_TEXT_FAILOVER = Feature(
+    OptionalFeature.TEXT_FAILOVER,
+    without="A chat stream cannot fail over without the feature `failover`.",
+    parts=(
+        Part(
+            Place.HTTP_SERVER,
+            needs.CHAT_IDS,
+            declare_patches(
+                "to add token IDs to chat streams",
+                {"entrypoints.openai.serving_chat:OpenAIServingChat.": "_generate_chat_stream"},
+                replacement="an option to stream a chat's token IDs",
+            ),
+            start=f"{_IN_SERVER}start_text_failover",
+        ),
+    ),
+)
+
+_HANDOFF_ERRORS = Feature(
+    OptionalFeature.HANDOFF_ERRORS,
+    without="On `/v1/messages`, a router cannot tell a failed hand-off, an abort or a timeout from a failed instance.",
+    parts=(
+        Part(
+            Place.HTTP_SERVER,
+            needs.TRANSFER_ERRORS,
+            declare_patches(
+                "to keep the cause in the response",
+                {"entrypoints.anthropic.serving:": "_scrub_error_message"},
+                replacement="error codes for hand-offs and timeouts",
+            ),
+            start=f"{_IN_SERVER}start_handoff_errors",
+        ),
+    ),
+)
+
+_RENDERING = Feature(
+    OptionalFeature.RENDERING,
+    without="Routers only estimate the cached prefixes of Messages and Responses requests.",
+    parts=(
+        Part(
+            Place.HTTP_SERVER,
+            needs.RENDERING,
+            declare_patches(
+                "to stop a request once it has its tokens",
+                {TOKENIZER: "generate_request"},
+                replacement="a route that tokenizes a request of any API",
+            ),
+            start=f"{_IN_SERVER}start_rendering",
+        ),
+    ),
+)
+
+_TOKENIZE_TIME = Feature(
+    OptionalFeature.TOKENIZE_TIME,
+    without="The breakdown of TTFT lacks the tokenization time.",
+    parts=(
+        Part(
+            Place.HTTP_SERVER,
+            patches=declare_patches(
+                "to see when a request has its tokens",
+                {TOKENIZER: "_send_one_request"},
+                replacement="a response header with that time",
+            ),
+            start=f"{_IN_SERVER}start_tokenize_time",
+        ),
+    ),
+)
+
+_ADAPTER_RECEIPTS = Feature(
+    OptionalFeature.ADAPTER_RECEIPTS,
+    without="A router that restarts without a shared directory cannot learn here which adapters routers have loaded.",
+    parts=(Part(Place.HTTP_SERVER, start=f"{_IN_SERVER}start_adapter_receipts"),),
+)
+
+_LIVENESS = Feature(
+    OptionalFeature.LIVENESS,
+    without="Only SGLang's own checks detect a hung scheduler.",
+    parts=(Part(Place.HTTP_SERVER, needs.LIVENESS, start=f"{_IN_SERVER}start_liveness"),),
+)
+
+FEATURES = (
+    _FAILOVER,
+    _MOVE_ADMISSION,
+    _MOVES_WITH_KV,
+    _AUDITS,
+    _CACHE_FEED,
+    _FIRST_TOKEN,
+    _EARLY_SENDS,
+    _IDLE_WAITS,
+    _TOKEN_CHECK,
+    _FAST_DISCONNECTS,
+    _WEIGHT_STATUS,
+    _TEXT_FAILOVER,
+    _HANDOFF_ERRORS,
+    _RENDERING,
+    _TOKENIZE_TIME,
+    _ADAPTER_RECEIPTS,
+    _LIVENESS,
+)

@@ -1,0 +1,38 @@
+"""The places in which parts of the adapter are checked and started."""
+
+from enum import StrEnum
+
+
+class Place(StrEnum):
+    """A moment of SGLang's start-up, or a configuration that needs further names."""
+
+    # Every process passes those of these that apply to its server.
+    REGISTRATION = "any server"
+    ANY_USE = "any use of kvferry"
+    BACKEND = "transfer backend"
+    OTHER_BACKEND = "another transfer backend"
+
+    # The context of these is an ApiServer. An offline engine has only the first.
+    TOKENIZER = "tokenizer manager"
+    HTTP_SERVER = "HTTP server"
+
+    # The context of these is a Rank.
+    SCHEDULER = "scheduler"
+    DECODE = "decode scheduler"
+    HICACHE_PREFILL = "prefill scheduler with HiCache"
+
+    # These are checked by the code that finds out that they apply.
+    AUDITED_SCHEDULER = "scheduler of another transfer backend"
+    RESPONSES = "Responses API"
+    CACHE_GROUPS = "hybrid model"
+    WINDOWS = "sliding windows"
+    STATES = "recurrent states"
+    STORED_STATES = "recurrent states in the store"
+    PIPELINE = "prefill pipeline"
+    DIRECT_PATH = "direct path"
+    DIRECT_PIPELINE = "decode pipeline with a direct path"
+    ROUTED_EXPERTS = "returning routed experts"
+    MANAGED_SIDECAR = "managed sidecar"
+    STORE = "store"
+    HYBRID_STORE = "store of a hybrid model"
+    WEIGHT_FETCH = "loading published weights"

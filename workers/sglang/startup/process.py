@@ -1,0 +1,59 @@
+"""Starts the features that every process installs as soon as it knows the server's configuration."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.features import report_off
+from kvferry.workers.sglang.compat import hooks
+from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.features import check_part
+from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.identity.weight_status import WeightStatus
+
+# The interval at which SGLang checks for disconnected clients. An abandoned request occupies KV memory until the next check, so
+# this is shorter than SGLang's default of 4 s.
+_DISCONNECT_SECONDS = 0.5
+
+
+class FirstToken:
+    """Changes a default of each engine that this process creates."""
+
+    def __init__(self, _: None) -> None:
+        self.on_configuration = hooks.stream_first_token_at_once
+
+
+def start_cache_feed(_: None) -> None:
+    from kvferry.workers.sglang.compat.cache_feed import is_reporting_rank
+
+    hooks.record_kv_events(BACKEND, is_reporting_rank)
+
+
+def start_fast_disconnects(_: None) -> None:
+    hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
+
+
+def start_weight_status(_: None) -> None:
+    hooks.add_model_info(BACKEND, _describe_weights)
+
+
+def start_audits(_: None) -> None:
+    """Let routers audit the KV that NIXL or Mooncake delivers."""
+    hooks.observe_other_backends(BACKEND, _audit_other_backend)
+
+
+def _describe_weights(serving: Any) -> dict[str, str]:
+    why = WeightStatus(serving.host, serving.port).explain(str(serving.weight_version))
+    return {"kvferry_unidentified_weights": why} if why else {}
+
+
+def _audit_other_backend(queue: Any, args: Any) -> None:
+    if not check_part(OptionalFeature.AUDITS, Place.AUDITED_SCHEDULER):
+        return
+    try:
+        from kvferry.workers.sglang.audit import install_audit
+
+        install_audit(queue, args)
+    except Exception as error:  # noqa: BLE001 - kvferry only checks this engine's KV, so it must not keep it from starting.
+        report_off(OptionalFeature.AUDITS, str(error))

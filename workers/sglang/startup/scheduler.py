@@ -1,0 +1,102 @@
+"""Creates a scheduler's KV manager, and starts its features."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, cast
+
+from kvferry.errors import ConfigError
+from kvferry.workers.features.declarations import FeatureUnavailableError
+from kvferry.workers.features.selection import VARIABLE
+from kvferry.workers.sglang.compat.disaggregation import envs, get_disagg
+from kvferry.workers.sglang.compat.runtime import gather, gather_stages
+from kvferry.workers.sglang.features import get_features, list_chosen
+from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.handoff.decode import DecodeManager
+from kvferry.workers.sglang.handoff.prefill import PrefillManager
+from kvferry.workers.sglang.handoff.rank import IdleWaiter, Manager
+from kvferry.workers.sglang.identity.weights import get_weights_name
+
+
+@dataclass(frozen=True, slots=True)
+class Rank:
+    """What a scheduler's features start from. ``queue`` is SGLang's prefill bootstrap queue or decode preallocation queue."""
+
+    queue: Any
+    manager: Manager
+
+
+def create_manager(queue: Any, *args: Any) -> Manager:
+    """Create the KV manager of ``queue`` from SGLang's ``args``, and start the features that apply to its scheduler."""
+    is_prefill = queue.scheduler.disaggregation_mode.value == "prefill"
+    manager = PrefillManager(queue, *args) if is_prefill else DecodeManager(queue, *args)
+    rank = Rank(queue, manager)
+    features = get_features()
+    features.start(Place.SCHEDULER, rank)
+    if not is_prefill:
+        features.start(Place.DECODE, rank)
+    elif queue.scheduler.enable_hierarchical_cache:
+        features.start(Place.HICACHE_PREFILL, rank)
+    return manager
+
+
+def require_equal_features(rank: Rank) -> None:
+    """Raise ConfigError if ranks that run the same batches have different features, with which they would deadlock."""
+    choices: set[frozenset[str]] = set()
+    for stage in gather_stages(gather(rank.queue.scheduler, list_chosen())):
+        choices.update(stage)
+    if len(choices) > 1:
+        disputed = frozenset.union(*choices) - frozenset.intersection(*choices)
+        raise ConfigError(
+            "the ranks of this server have different features",
+            why=f"only some have {', '.join(sorted(disputed))}",
+            hint=f"Set the same {VARIABLE} on all of its hosts.",
+        )
+
+
+def start_failover(rank: Rank) -> None:
+    # Schedulers trust the request parameters that carry a resumed request's earlier output, and only the Python API server has
+    # kvferry's patch that strips those from client requests.
+    if envs.SGLANG_RUST_SERVER.get():
+        raise FeatureUnavailableError("SGLANG_RUST_SERVER replaces the API server that records requests")
+    from kvferry.workers.sglang.compat import reports, resume
+
+    resume.install(get_weights_name)
+    reports.install(rank.queue.scheduler, get_weights_name)
+
+
+def start_move_admission(rank: Rank) -> None:
+    from kvferry.workers.sglang.compat import admission
+
+    admission.install(rank.queue)
+
+
+def start_moves(rank: Rank) -> None:
+    from kvferry.workers.sglang.handoff.moves import Moves
+
+    Moves(cast("DecodeManager", rank.manager), rank.queue)
+
+
+def start_audits(rank: Rank) -> None:
+    from kvferry.workers.sglang.audit import install_audit
+
+    install_audit(rank.queue, rank.manager.kv_args)
+
+
+def start_cache_feed(rank: Rank) -> None:
+    from kvferry.workers.sglang.compat.cache_feed import SchedulerFeed
+
+    SchedulerFeed(rank.queue.scheduler)
+
+
+def start_early_sends(rank: Rank) -> None:
+    from kvferry.workers.sglang.compat.early_sends import send_loaded_prefixes
+
+    send_loaded_prefixes(rank.queue.scheduler)
+
+
+def start_idle_waits(rank: Rank) -> None:
+    # With a longer interval, the scheduler would sleep several times between two polls, and so notice finished transfers late.
+    if get_disagg().disaggregation_decode_polling_interval > 1:
+        raise FeatureUnavailableError("--disaggregation-decode-polling-interval is above 1", is_expected=True)
+    rank.manager.watch = IdleWaiter(rank.queue.scheduler).watch

@@ -1,0 +1,83 @@
+"""Starts the features of an API server."""
+
+from __future__ import annotations
+
+import operator
+from types import SimpleNamespace
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import Feature
+from kvferry.workers.adapter_receipts import ReceiptMiddleware
+from kvferry.workers.liveness import LivenessMiddleware
+from kvferry.workers.resume.timing import TokenizeTimer
+from kvferry.workers.sglang.api_server import ApiServer
+from kvferry.workers.sglang.compat import hooks
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
+from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.features import get_features
+from kvferry.workers.sglang.request.token_ids import check_token_ids
+
+
+def start_failover(server: ApiServer) -> object:
+    from kvferry.workers.sglang.resume.server import install
+
+    install(server.manager)
+    return server.adapter
+
+
+def start_moves(server: ApiServer) -> None:
+    from kvferry.workers.sglang.resume.offers import Offers
+
+    offers = Offers(server.manager)
+    adapter = get_features().get_hooks(OptionalFeature.FAILOVER)
+    adapter.enable_offers(offers.request, offers.withdraw)
+
+
+def start_cache_feed(server: ApiServer) -> None:
+    from kvferry.workers.feed.route import add_feed_route
+    from kvferry.workers.sglang.compat.cache_feed import SchedulerClient
+
+    add_feed_route(server.app, SchedulerClient(server.manager))
+    server.announced.add(Feature.RUNS)
+
+
+def start_token_check(_: ApiServer) -> None:
+    hooks.validate_token_ids(BACKEND, check_token_ids)
+
+
+def start_text_failover(_: ApiServer) -> None:
+    from kvferry.workers.sglang.compat.chat_streams import add_token_ids
+
+    add_token_ids()
+
+
+def start_handoff_errors(_: ApiServer) -> None:
+    from kvferry.workers.sglang.compat.transfer_errors import report_transfer_errors
+
+    report_transfer_errors()
+
+
+def start_rendering(server: ApiServer) -> None:
+    from kvferry.workers.rendering import add_render_route
+    from kvferry.workers.sglang.compat.rendering import PATHS, Renderer
+
+    add_render_route(server.app, PATHS, Renderer(server.app, server.manager).render)
+    server.announced.add(Feature.RENDER)
+
+
+def start_tokenize_time(server: ApiServer) -> None:
+    # The timer wraps a method itself. Give it a subscriber that only passes the call on, because SGLang's method is shared.
+    relay = SimpleNamespace(submit=operator.call)
+    server.stack = TokenizeTimer(server.stack, relay, "submit")
+    subscribe(server.manager, "_send_one_request", Subscriber.TIMING, relay.submit)
+
+
+def start_adapter_receipts(server: ApiServer) -> None:
+    server.stack = ReceiptMiddleware(server.stack)
+
+
+def start_liveness(server: ApiServer) -> None:
+    # SGLang's watchdog detects a hung scheduler only during a batch, so kvferry adds its own check. That waits twice as long, so
+    # that SGLang's watchdog, which logs more detail, fires first.
+    max_seconds = 2 * server.manager.config_value("watchdog_timeout")
+    server.stack = LivenessMiddleware(server.stack, server.servers, server.manager.get_internal_state, max_seconds)
