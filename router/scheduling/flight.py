@@ -16,6 +16,8 @@ from kvferry.router.scheduling.forecast import Forecast, Prediction
 __all__ = ["Flight", "Progress"]
 
 _MIN_TPOT_TOKENS = 4
+# A request whose prefill ends within this time always counts in full on its decode instance.
+_MIN_DISTANT_SECONDS = 3.0
 # Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
 _MAX_SIZING_HIT = 0.3
 
@@ -76,6 +78,7 @@ class Flight:
         self._num_sent = forecast.count_sent(self.decode)
         self._decode_hit = forecast.get_hit_ratio(self.decode)
         self._is_queued = True
+        self._distant_fraction = self._predict_distant_fraction()
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
         self._tail_seconds = 0.0
@@ -98,8 +101,7 @@ class Flight:
         elif self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds += plan.compute
         if self._is_queued:
-            self.decode.backlog.num_awaiting_prefill += 1
-            self.decode.backlog.awaiting_tokens += self.num_tokens
+            self.decode.backlog.add_awaiting(1, self.num_tokens, self._distant_fraction)
         if self._is_separable():
             self.prefill.backlog.total_separable_seconds += plan.compute
         if self.is_mirrored and not self.demand.aggregated:
@@ -107,6 +109,7 @@ class Flight:
         self._profile.num_requests += 1
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
+        self._profile.stall_seconds.add(plan.compute**2, plan.compute)
         if plan.source:
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, now + plan.queue + plan.fetch)
         if self.prefill is not self.decode:
@@ -203,6 +206,13 @@ class Flight:
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
 
+    def _predict_distant_fraction(self) -> float:
+        """Return the part of its wait for a remote prefill during which its decode instance can serve others in its place."""
+        if self.prefill is self.decode:
+            return 0.0
+        response_seconds = max(_MIN_DISTANT_SECONDS, self._profile.fixed_step_seconds * self._profile.output_tokens.value)
+        return 1 - response_seconds / max(response_seconds, self.prediction.plan.seconds)
+
     def _is_separable(self) -> bool:
         """Return whether the prefill is better done on an instance of its own, if one is idle."""
         if not self.pair.is_aggregated:
@@ -243,8 +253,7 @@ class Flight:
 
     def _dequeue(self, features: tuple[float, float, float] | None, now: float) -> None:
         self._is_queued = False
-        self.decode.backlog.num_awaiting_prefill -= 1
-        self.decode.backlog.awaiting_tokens -= self.num_tokens
+        self.decode.backlog.add_awaiting(-1, self.num_tokens, self._distant_fraction)
         if self.is_mirrored:
             self.prefill.backlog.mirrored_prefill_seconds -= self.prediction.plan.compute
         backlog = self.prefill.backlog
@@ -257,10 +266,10 @@ class Flight:
         if self._fetch:
             self._network.close(self._fetch)
 
-    def _measure_batch(self) -> tuple[int, float, float]:
+    def _measure_batch(self) -> tuple[float, float, float]:
         backlog = self.decode.backlog
-        num_tokens = backlog.decode_tokens + backlog.num_foreign * self._profile.prompt_tokens.value
-        return backlog.num_decodes + backlog.num_foreign, num_tokens, backlog.total_prefill_seconds
+        num_requests, num_tokens = backlog.predict_batch(self._profile.prompt_tokens.value)
+        return num_requests, num_tokens, backlog.total_prefill_seconds
 
     def _learn_size(self, num_tokens: int, num_bytes: int) -> None:
         size = self._profile.kv_bytes_per_token

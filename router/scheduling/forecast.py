@@ -189,9 +189,9 @@ class Forecast:
 
     def _assess_batch(self, backlog: Backlog) -> tuple[float, float]:
         """Return the time of a decode step with this request in the batch, and the tokens of the batch's other requests."""
-        held = backlog.decode_tokens + backlog.num_foreign * self.profile.prompt_tokens.value
+        num_requests, held = backlog.predict_batch(self.profile.prompt_tokens.value)
         fixed, per_request, per_token = self.profile.step.coefficients
-        return fixed + per_request * (backlog.num_decodes + backlog.num_foreign + 1) + per_token * (held + self.num_tokens), held
+        return fixed + per_request * (num_requests + 1) + per_token * (held + self.num_tokens), held
 
     def _assess_decode(self, record: Record) -> tuple[int, float, float, float]:
         """Return the tokens to send there, the wait for its prefills and for KV blocks, the hand-off overhead, and the TPOT."""

@@ -41,6 +41,7 @@ class Profile:
         grown_tokens: The output that a running stream has on average. Long responses weigh more, because they run for longer.
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
+        stall_seconds: The mean time of the prefill that a busy instance is running. Long ones weigh more.
         min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
     """
 
@@ -60,6 +61,7 @@ class Profile:
         self.output_steps = Samples()
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
+        self.stall_seconds = Ratio(0.1)
         self.min_prefill_latency = math.inf
 
     @property
@@ -97,6 +99,8 @@ class Backlog:
         total_separable_seconds: The part of ``total_prefill_seconds`` that gains from a hand-off.
         total_received_seconds: The time for which the KV of all its hand-offs would have filled a typical NIC.
         mirrored_decode_at: When another router last sent it a new stream.
+        num_distant: The part of ``num_awaiting_prefill`` that will start only after the present responses have ended. It has
+            ``distant_tokens``.
     """
 
     busy_until: float = -math.inf
@@ -129,6 +133,24 @@ class Backlog:
     total_separable_seconds: float = 0.0
     total_received_seconds: float = 0.0
     mirrored_decode_at: float = -math.inf
+    num_distant: float = 0.0
+    distant_tokens: float = 0.0
+
+    def predict_batch(self, mean_prompt_tokens: float) -> tuple[float, float]:
+        """Return the requests with which a response that starts soon would share its steps, and their prompt tokens."""
+        num_requests = self.num_decodes - self.num_distant + self.num_foreign
+        num_tokens = self.decode_tokens - self.distant_tokens + self.num_foreign * mean_prompt_tokens
+        return num_requests, num_tokens
+
+    def add_awaiting(self, count: int, num_tokens: int, distant_fraction: float) -> None:
+        """Add or remove a request that will decode here after its prefill."""
+        self.num_awaiting_prefill += count
+        self.awaiting_tokens += count * num_tokens
+        self.num_distant += count * distant_fraction
+        self.distant_tokens += count * distant_fraction * num_tokens
+        if not self.num_awaiting_prefill:  # Rounding errors must not outlast the queue.
+            self.num_distant = 0.0
+            self.distant_tokens = 0.0
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""
