@@ -44,11 +44,12 @@ class Capacity:
     def must_wait(self, demand: Demand, headroom: Headroom, now: float) -> bool:
         if not has_prompt(demand):
             return False
-        if self.exceeds_tpot(demand, now) or (self.refused and self._would_starve_another(demand, now)):
+        best = self.predict(demand, now) if self.limits.tpot_objective else None
+        if self._misses_tpot(best) or (self.refused and self._would_starve_another(demand, now)):
             return True
         if not self.limits.max_backlog:
             return False
-        return not (self._can_decode(demand, headroom, now) and self._can_prefill(demand, headroom, now))
+        return not (self._can_decode(demand, headroom, now) and self._can_prefill(demand, headroom, best, now))
 
     def _can_decode(self, demand: Demand, headroom: Headroom, now: float) -> bool:
         """Return whether a decode instance has room. Without any, placement waits for one or names what is missing."""
@@ -64,7 +65,9 @@ class Capacity:
         recent = [each for each in unready if now - each.batch.worked_at < _UNREADY_SECONDS]
         return not recent or any(map(has_room, recent))
 
-    def _can_prefill(self, demand: Demand, headroom: Headroom, now: float) -> bool:
+    def _can_prefill(self, demand: Demand, headroom: Headroom, best: Prediction | None, now: float) -> bool:
+        """Return whether an instance has room for the prefill. ``best`` is the best option, if that is already known."""
+
         def has_room(record: Record) -> bool:
             profile = self._scheduler.get_profile(record.instance)
             if self.limits.has_headroom and exceeds_slow_start(record, profile):
@@ -74,11 +77,23 @@ class Capacity:
 
         if any(map(has_room, self.list_prefills(demand))):
             return True
-        best = self.predict(demand, now)  # No prefill instance has room, but a decode instance may prefill locally.
+        best = best or self.predict(demand, now)  # No prefill instance has room, but a decode instance may prefill locally.
         return best is None or has_room(best.plan.record)
 
+    def avoids_queue(self, prediction: Prediction, first: Demand, now: float) -> bool:
+        """Return whether a request would run on a decoding instance alone, while the ``first`` in the queue waits for prefill.
+
+        An agent's short turn then need not wait for other conversations' long prompts.
+        """
+        record = prediction.plan.record
+        if record.duty is not Role.DECODE or record is not prediction.decode or record in self.list_prefills(first):
+            return False
+        return self._can_decode(first, Headroom(decode=True), now) and not self.exceeds_tpot(first, now)
+
     def exceeds_tpot(self, demand: Demand, now: float) -> bool:
-        best = self.predict(demand, now) if self.limits.tpot_objective else None
+        return bool(self.limits.tpot_objective) and self._misses_tpot(self.predict(demand, now))
+
+    def _misses_tpot(self, best: Prediction | None) -> bool:
         if best is None or not best.decode.load or not self._scheduler.get_profile(best.decode.instance).step.num_samples:
             return False
         return best.tpot > self.limits.tpot_objective

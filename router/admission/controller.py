@@ -96,6 +96,8 @@ class Controller:
         self._lanes.enqueue(entry, lane, self.limits.weights)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
             return rejection
+        if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
+            may_run = self._pick([entry], now) is entry
         if may_run or self._may_overtake(entry, now):
             self._start(entry, now, has_overtaken=not may_run)
         if queues := self._list_overfull(entry):

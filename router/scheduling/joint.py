@@ -27,6 +27,10 @@ _MIN_SAMPLES = 4
 # The cost of a path at half of its usual speed, besides the transfer time, which is unknown without hand-off reports.
 _DEGRADED_SECONDS = 0.02
 _BOUND_SECONDS = 1e6
+# An option may exceed a derived objective if the alternative takes this many times its TTFT, and this much more. That keeps an
+# agent's short turn on the instance that has its KV while long prompts fill the prefill queues.
+_MIN_SPEEDUP = 6.0
+_MIN_SAVED_SECONDS = 2.0
 # The fraction of its TTFT that an option saves by using a prefetch. Other instances with an equal hit may have it only on disk.
 _PREFETCH_BONUS = 0.1
 # When even the shortest prefill queue is this long, half of ``congested_copy_weight`` applies.
@@ -68,6 +72,7 @@ class Joint(PlacementPolicy):
         decode_copy_seconds: Cost of sending a prefix that another decode instance caches, per request that it outweighs under the
             ``prefix`` rule. The copy evicts other conversations, and its time on the wire is unknown without hand-off reports.
         follows_duties: Whether the scheduler gives instances of role ``both`` a duty, and offers those that have the right one.
+        is_objective_derived: The operator has not asked for ``tpot_objective``, so it gives way to a far lower TTFT.
     """
 
     tpot_objective: float = 0.0
@@ -84,6 +89,7 @@ class Joint(PlacementPolicy):
     claim_weight: float = 6.0
     decode_copy_seconds: float = 0.08
     follows_duties: bool = False
+    is_objective_derived: bool = False
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.is_warm(forecast):
@@ -229,8 +235,13 @@ class Joint(PlacementPolicy):
         return self.miss_seconds * misses if misses <= limit else _BOUND_SECONDS
 
     def _apply_bound(self, options: list[_Option]) -> list[_Option]:
-        """Rank options beyond the TPOT bound behind all that are within it, however much TTFT they would save."""
-        return [(cost + _BOUND_SECONDS * (each.tpot > self.tpot_objective), each) for cost, each in options]
+        """Rank options beyond the TPOT bound behind all that are within it, unless a derived bound must give way."""
+        bounded = [(cost + _BOUND_SECONDS * (each.tpot > self.tpot_objective), each) for cost, each in options]
+        if not (self.is_objective_derived and bounded):
+            return bounded
+        _, best = min(bounded, key=_FIRST)
+        max_ttft = (best.ttft - _MIN_SAVED_SECONDS) / _MIN_SPEEDUP
+        return [(cost % _BOUND_SECONDS if each.ttft < max_ttft else cost, each) for cost, each in bounded]
 
     def _evaluate(
         self,

@@ -163,7 +163,7 @@ class Scheduler:
         """Return the policy, with a derived TPOT objective if the candidates have duties and the operator has given none."""
         policy = self.policy
         if isinstance(policy, Joint) and not policy.tpot_objective and (pool := self._find_pool_with_duties(candidates)):
-            return replace(policy, tpot_objective=pool.tpot_objective)
+            return replace(policy, tpot_objective=pool.tpot_objective, is_objective_derived=True)
         return policy
 
     def _find_pool_with_duties(self, candidates: Candidates) -> Pool | None:
