@@ -13,8 +13,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvferry.router.fleet.records import Record
+from kvferry.router.scheduling.duties.objective import StepTimes
 from kvferry.router.scheduling.estimates.engines import Profile
-from kvferry.types import Role
 
 # The part of each limit that decoding may plan to use. The rest absorbs differences between instances, and bursts.
 _MAX_FILL = 0.85
@@ -26,20 +26,21 @@ _MIN_RESPONSES = 32
 _UNKNOWN_GROWTH_TOKENS = 1024
 _MIN_WARMUP_SECONDS = 4.0
 _WARMUP_LIFETIMES = 5
-# A request spends up to about this long in a prefill queue, which is the default of --max-backlog.
-_QUEUE_SECONDS = 2.0
 # The mean needs fade slowly, to be steady. They restart from the recent ones if the mix of the load has shifted: if decode's
 # fraction differs by this part of the smaller phase's, and by at least an instance.
 _MEAN_SECONDS = 90.0
 _RECENT_SECONDS = 12.0
-# At low rates both fade more slowly, so that the recent needs rest on this many requests.
-_MIN_RECENT_REQUESTS = 48
-_MAX_SLOWDOWN = 3.0
+# If prefills are few and long, both fade more slowly, so that the recent needs rest on the time of this many.
+_MIN_RECENT_PREFILLS = 20
+_MAX_RECENT_SECONDS = 240.0
+_MAX_MEAN_SECONDS = 600.0
 _MIN_SHIFT = 0.3
 _SETTLING_FADES = 2
 _LOAD_SECONDS = 8.0
 _STALL_FADE_SECONDS = 3.0
 _MAX_STALLED_FRACTION = 0.7
+# A response should have the slack for this many prefills in a row.
+_NUM_TOLERATED_STALLS = 3
 
 
 class Limit(StrEnum):
@@ -51,7 +52,7 @@ class Limit(StrEnum):
 
 
 class Occupancy(NamedTuple):
-    """The streams of an instance, including those that are about to start. ``num_tokens`` allows for their growth."""
+    """The streams of an instance. ``num_tokens`` allows for their growth."""
 
     num_streams: float
     num_prompt_tokens: float
@@ -64,12 +65,21 @@ class DecodeNeed(NamedTuple):
 
 
 def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
+    """Return the streams that an instance must have room for, including those that are about to start."""
     backlog = record.backlog
-    # Brief responses do not all overlap, however many of their prompts are queued.
-    lifetime = profile.fixed_step_seconds * profile.output_tokens.value
-    discount = _QUEUE_SECONDS / (lifetime + _QUEUE_SECONDS)
-    num_streams = backlog.num_decodes - discount * backlog.num_awaiting_prefill
-    num_prompt_tokens = backlog.decode_tokens - discount * backlog.awaiting_tokens
+    return _add_unseen(record, profile, backlog.num_decodes - backlog.num_distant, backlog.decode_tokens - backlog.distant_tokens)
+
+
+def _measure_running(record: Record, profile: Profile) -> Occupancy:
+    """Return the streams whose prefill has ended. A queue for prefill is no reason for more instances to decode."""
+    backlog = record.backlog
+    num_streams = backlog.num_decodes - backlog.num_awaiting_prefill
+    return _add_unseen(record, profile, num_streams, backlog.decode_tokens - backlog.awaiting_tokens)
+
+
+def _add_unseen(record: Record, profile: Profile, num_streams: float, num_prompt_tokens: float) -> Occupancy:
+    """Add the streams' growth, and the requests that only the engine has reported."""
+    backlog = record.backlog
     num_unseen = 0.0
     if record.is_decoding:
         num_streams += backlog.num_foreign
@@ -141,6 +151,7 @@ class _Counters:
     prefill_seconds: float
     separable_seconds: float
     received_seconds: float
+    queued_seconds: float
     stalled_fraction: float = 0.0
 
 
@@ -151,25 +162,28 @@ class Needs:
     Attributes:
         current: For the streams that run now.
         mean: Since the mix of the load last shifted. Idle time does not count.
+        recent: The same, over the shortest time that single requests do not dominate.
         load: Over the last few seconds, including idle time.
         is_known: Enough responses have ended for ``mean`` to be meaningful.
+        stall_tolerance: The part of a decoding instance's spare time that prefills can use within the TPOT objective.
+        num_backlogged: The instances that the queued prefills will keep busy for the next few seconds.
         sizes: Each instance's capacity for streams, relative to the mean.
     """
 
     current: DecodeNeed = field(default=DecodeNeed(0.0, Limit.KV))
     mean: Split = field(default_factory=Split)
+    recent: Split = field(default_factory=Split)
     load: Split = field(default_factory=Split)
     is_known: bool = False
+    stall_tolerance: float = 0.0
+    num_backlogged: float = 0.0
     sizes: dict[Record, float] = field(default_factory=dict)
     _counters: dict[Record, _Counters] = field(default_factory=dict)
-    _recent: Split = field(default_factory=Split)
-    _num_requests: int = 0
-    _rate: float = 0.0
     _settling_seconds: float = 0.0
 
-    def update(self, records: Sequence[Record], profile: Profile, objective: float, seconds: float) -> None:
+    def update(self, records: Sequence[Record], profile: Profile, steps: StepTimes, seconds: float, now: float) -> None:
         """Take a sample, ``seconds`` after the previous one."""
-        fixed_seconds = profile.fixed_step_seconds
+        fixed_seconds = steps.idle
         flow = _Flow()
         prefill_seconds = 0.0
         separable_seconds = 0.0
@@ -178,31 +192,38 @@ class Needs:
         self._counters = {}
         for record in records:
             backlog = record.backlog
-            counters = _Counters(backlog.total_prefill_seconds, backlog.total_separable_seconds, backlog.total_received_seconds)
+            counters = _Counters(
+                backlog.total_prefill_seconds,
+                backlog.total_separable_seconds,
+                backlog.total_received_seconds,
+                max(0.0, backlog.busy_until - now),
+            )
             before = previous.get(record, counters)
             self._counters[record] = counters
             own_seconds = counters.prefill_seconds - before.prefill_seconds
             prefill_seconds += own_seconds
             separable_seconds += counters.separable_seconds - before.separable_seconds
             received_seconds += counters.received_seconds - before.received_seconds
-            if record.duty is not Role.PREFILL:
-                counters.stalled_fraction = _smooth(before.stalled_fraction, own_seconds / seconds, seconds, _STALL_FADE_SECONDS)
-            occupancy = measure_occupancy(record, profile)
+            stalled_seconds = own_seconds + before.queued_seconds - counters.queued_seconds
+            stalled_fraction = max(0.0, min(stalled_seconds / seconds, 1.0))
+            counters.stalled_fraction = _smooth(before.stalled_fraction, stalled_fraction, seconds, _STALL_FADE_SECONDS)
+            occupancy = _measure_running(record, profile)
             if occupancy.num_streams > 0:
                 step_seconds = max(fixed_seconds, profile.step.predict(1.0, occupancy.num_streams, occupancy.num_prompt_tokens))
                 flow.add(occupancy, step_seconds, fixed_seconds, 1 - min(counters.stalled_fraction, _MAX_STALLED_FRACTION))
+        self.num_backlogged = sum(min(1.0, each.queued_seconds / _LOAD_SECONDS) for each in self._counters.values())
         capacity = self._measure_sizes([each for each in records if each.instance.role.decodes])
-        self.current = _count_decoders(flow, capacity, fixed_seconds, objective)
+        self.current = _count_decoders(flow, capacity, fixed_seconds, steps.objective)
+        self.stall_tolerance = _estimate_stall_tolerance(profile, steps)
         decode = self.current.num_instances + (prefill_seconds - separable_seconds) / seconds
         sample = Split(decode, received_seconds / seconds / _MAX_FILL, separable_seconds / seconds, seconds)
         self.load.add(sample, _LOAD_SECONDS)
         if flow.num_tokens or prefill_seconds:
-            self._add_sample(sample, max(0, profile.num_requests - self._num_requests), len(records))
-        self._num_requests = profile.num_requests
+            self._add_sample(sample, profile.stall_seconds.value, len(records))
         if not self.is_known and self._has_warmed_up(profile):
             self.is_known = True
             self.mean = replace(self.load)
-            self._recent = replace(self.load)
+            self.recent = replace(self.load)
 
     def _has_warmed_up(self, profile: Profile) -> bool:
         """Return whether streams have had time to accumulate. Until then, decode seems to need too little."""
@@ -210,18 +231,18 @@ class Needs:
         min_seconds = max(_MIN_WARMUP_SECONDS, min(_WARMUP_LIFETIMES * lifetime, _MEAN_SECONDS / 2))
         return len(profile.output_steps) >= _MIN_RESPONSES and self.mean.seconds >= min_seconds
 
-    def _add_sample(self, sample: Split, num_requests: int, num_instances: int) -> None:
-        self._rate = _smooth(self._rate, num_requests / sample.seconds, sample.seconds, _RECENT_SECONDS)
-        slowdown = min(max(1.0, _MIN_RECENT_REQUESTS / _RECENT_SECONDS / (self._rate + 1e-9)), _MAX_SLOWDOWN)
-        self.mean.add(sample, slowdown * _MEAN_SECONDS)
-        self._recent.add(sample, slowdown * _RECENT_SECONDS)
+    def _add_sample(self, sample: Split, stall_seconds: float, num_instances: int) -> None:
+        num_busy = max(self.recent.prefill, self.recent.decode, 1e-9)
+        recent_seconds = max(_RECENT_SECONDS, min(_MIN_RECENT_PREFILLS * stall_seconds / num_busy, _MAX_RECENT_SECONDS))
+        self.mean.add(sample, min(recent_seconds * _MEAN_SECONDS / _RECENT_SECONDS, _MAX_MEAN_SECONDS))
+        self.recent.add(sample, recent_seconds)
         fraction = self.mean.decode_fraction
         min_shift = max(_MIN_SHIFT * min(fraction, 1 - fraction), 1 / num_instances)
-        if abs(self._recent.decode_fraction - fraction) > min_shift:
-            self._settling_seconds = _SETTLING_FADES * slowdown * _RECENT_SECONDS
+        if abs(self.recent.decode_fraction - fraction) > min_shift:
+            self._settling_seconds = _SETTLING_FADES * recent_seconds
         if self._settling_seconds > 0:  # The recent needs still have some of the earlier mix.
             self._settling_seconds -= sample.seconds
-            self.mean = replace(self._recent)
+            self.mean = replace(self.recent)
 
     def _measure_sizes(self, decodes: Sequence[Record]) -> tuple[float, float]:
         """Update ``sizes``, and return the mean batch slots and KV tokens of the instances."""
@@ -247,6 +268,14 @@ def _count_decoders(flow: _Flow, capacity: tuple[float, float], fixed_seconds: f
     }
     limit = max(steps, key=steps.__getitem__)
     return DecodeNeed(flow.seconds + fixed_seconds * steps[limit], limit)
+
+
+def _estimate_stall_tolerance(profile: Profile, steps: StepTimes) -> float:
+    """Return nearly 1 if the median response has slack for many prefills, and nearly 0 if a single one would use it up."""
+    if not profile.output_steps or steps.objective <= steps.idle:
+        return 0.0
+    slack_seconds = (1 + profile.output_steps.get_quantile(0.5)) * (steps.objective - steps.idle)
+    return slack_seconds / (slack_seconds + _NUM_TOLERATED_STALLS * profile.stall_seconds.value)
 
 
 def _smooth(mean: float, sample: float, seconds: float, fade_seconds: float) -> float:

@@ -13,7 +13,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.moves import choose_target
 from kvferry.router.scheduling.duties.needs import Needs
-from kvferry.router.scheduling.duties.objective import DerivedObjective
+from kvferry.router.scheduling.duties.objective import StepEstimate
 from kvferry.router.scheduling.duties.obstacles import Stranded, explain_isolation
 from kvferry.router.scheduling.duties.roster import Roster
 from kvferry.router.scheduling.estimates.engines import Profile
@@ -49,7 +49,7 @@ class Pool:
     roster: Roster = field(default_factory=Roster)
     tpot_objective: float = 0.0
     has_duties: bool = False
-    objective_estimate: DerivedObjective = field(default_factory=DerivedObjective)
+    step_estimate: StepEstimate = field(default_factory=StepEstimate)
     stranded: Stranded = field(default_factory=Stranded)
     partial_models: Container[str] = ()
 
@@ -102,8 +102,9 @@ class Pools:
         for pool in self.pools:
             instance = pool.records[0].instance
             profile = self._get_profile(instance)
-            pool.tpot_objective = self._tpot_objective or pool.objective_estimate.update(profile, seconds)
-            pool.needs.update(pool.records, profile, pool.tpot_objective, seconds)
+            steps = pool.step_estimate.update(profile, self._tpot_objective, seconds)
+            pool.tpot_objective = steps.objective
+            pool.needs.update(pool.records, profile, steps, seconds, now)
             if self._assigns_duties and instance.kv_format.engine == VLLM:
                 assigned = self._assign(pool, now)
                 duties |= assigned

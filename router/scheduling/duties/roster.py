@@ -18,6 +18,11 @@ from kvferry.types import Role
 
 # Prefill keeps an instance of its own if its share is at least this part of one.
 _MIN_PREFILL_SHARE = 0.2
+# As streams go from the first to the second part of their instances' capacity, decode's share is rounded up more readily.
+_LOW_UTILIZATION = 0.72
+_HIGH_UTILIZATION = 0.87
+# Streams that have only this part of the instances that they need leave no room for more.
+_FULL_FRACTION = 0.9
 # The share may differ from the decoding instances by this much in either direction, so that noise changes no duty.
 _MARGIN_INSTANCES = 0.15
 _MARGIN_FRACTION = 0.02
@@ -31,8 +36,8 @@ _URGENT_OVERLOAD = 1.45
 _SURGE_TOLERANCE = 0.95
 _MAX_PREFILL_SHORTFALL = 0.35
 # Until the lengths of responses are known, decode keeps this part of the pool, and this multiple of its need.
-_MIN_INITIAL_FRACTION = 1 / 3
-_INITIAL_RESERVE = 2.0
+_MIN_INITIAL_FRACTION = 1 / 5
+_INITIAL_RESERVE = 1.5
 # After this time, the other routers have made the same change, or will not.
 _AGREEMENT_SECONDS = 3.0
 _ROUNDING = 1e-6
@@ -87,16 +92,22 @@ class Roster:
         """Return the sizes between which the mix of the load gives no reason for a change."""
         if not needs.is_known:
             return 0.0, _find_max_initial_size(needs, num_instances)
-        share = _find_share(needs.mean, num_instances)
+        absorbed = _find_absorbed_fraction(needs, num_instances)
+        share = _find_share(needs.mean, num_instances, absorbed)
         margin = _MARGIN_INSTANCES + _MARGIN_FRACTION * share if self._was_known else 0.0
         self._was_known = True
-        return share - margin, share + margin
+        # Prefill stops if its KV has nowhere to go. So however long its queues are, decode gets room for what it delivers.
+        floor = min(_FULL_FRACTION * needs.recent.streams, num_instances - 1)
+        kept = min(needs.recent.streams, num_instances - 1)
+        return max(share - (1 - absorbed) * margin, floor), max(share + (1 + absorbed) * margin, kept)
 
     def _follow_surge(self, needs: Needs, size: float, num_instances: int, now: float) -> float:
         """Return the size that the running streams have recently needed, as far as prefill could spare it."""
         required = needs.current.num_instances
         is_urgent = required > _URGENT_OVERLOAD * size
-        num_prefills = needs.load.prefill if is_urgent else max(needs.load.prefill, needs.mean.prefill)
+        num_prefills = max(needs.load.prefill, needs.num_backlogged)
+        if not is_urgent:
+            num_prefills = max(num_prefills, needs.mean.prefill)
         surge = min(_SURGE_TOLERANCE * required, _find_spare_size(num_prefills, needs.mean, num_instances))
         has_ended = required < _SURGE_END * self._surge or now - self._surge_at > _SURGE_SECONDS
         if surge >= self._surge or has_ended:
@@ -108,11 +119,22 @@ class Roster:
         return record.backlog.mirrored_decode_at > self._changed_at + _AGREEMENT_SECONDS
 
 
-def _find_share(mean: Split, num_instances: int) -> float:
+def _find_absorbed_fraction(needs: Needs, num_instances: int) -> float:
+    """Return the part of the decoding instances' spare time that counts as capacity for prefill.
+
+    It lets a pool divide an instance between the phases. That stalls streams, so it applies only once they need the room.
+    """
+    num_decoding = max(1, math.ceil(_find_share(needs.mean, num_instances, absorbed=0.0) - _MARGIN_INSTANCES))
+    utilization = needs.mean.decode / num_decoding
+    urgency = (utilization - _LOW_UTILIZATION) / (_HIGH_UTILIZATION - _LOW_UTILIZATION)
+    return needs.stall_tolerance * max(0.0, min(urgency, 1.0))
+
+
+def _find_share(mean: Split, num_instances: int, absorbed: float) -> float:
     """Return a size which, rounded up, leaves the busier phase as little load per instance as possible."""
     if num_instances * (1 - mean.decode_fraction) < _MIN_PREFILL_SHARE:
         return num_instances
-    return (num_instances - 1) * mean.decode_fraction
+    return (num_instances - 1 + absorbed) * mean.decode_fraction
 
 
 def _find_max_initial_size(needs: Needs, num_instances: int) -> float:

@@ -57,7 +57,7 @@ class Run:
 @pytest.mark.parametrize("num_routers", [pytest.param(1, marks=pytest.mark.extended), 3])
 @pytest.mark.slow
 def test_duties_follow_the_mix_and_beat_an_even_split(num_routers):
-    requests = concatenate(generate(LONG_PROMPTS, 3.5, 60), generate(LONG_OUTPUTS, 4, 120), generate(LONG_PROMPTS, 3.5, 120, 1))
+    requests = concatenate(generate(LONG_PROMPTS, 4, 60), generate(LONG_OUTPUTS, 4, 120), generate(LONG_PROMPTS, 4, 120, 1))
     pool = Run(requests, num_routers, num_pooled=6)
     assert pool.num_decoding[55] == [1] * num_routers
     assert min(pool.num_decoding[175]) >= 3
