@@ -174,7 +174,7 @@ proto-check: $(PROTO_READY) ## check that the generated protobuf modules are up 
 include $(wildcard make/*.mk)
 
 clean: ## remove the virtual environments, build output and caches
-	rm -rf $(VENV) .venv-* .tools transfer/native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .venv-* .tools */native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 $(READY): pyproject.toml constraints.txt Makefile | system-packages
@@ -194,7 +194,7 @@ $(HEADERS): system-packages | $(READY)
 	echo "$$found" | cmp -s - $@ || echo "$$found" >$@
 
 # The build is incremental. If it fails, setup.py prints a warning and kvferry uses the pure-Python fallback.
-$(CORE): $(READY) $(HEADERS) setup.py $(wildcard transfer/native/*.[ch]pp transfer/native/*/*.[ch]pp)
+$(CORE): $(READY) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
 	$(BIN)/python setup.py --quiet build_ext --inplace
 	@touch $@
 

@@ -1,4 +1,4 @@
-"""Builds the native core in transfer/native. All other package metadata is in pyproject.toml.
+"""Builds the native core in kvferry/native. All other package metadata is in pyproject.toml.
 
 The core is optional: without a C++ compiler the package still installs and uses the slower pure-Python fallback.
 ``KVFERRY_REQUIRE_CORE=1`` makes a failed build an error. ``KVFERRY_SANITIZE=address,undefined`` or ``thread`` enables the
@@ -37,7 +37,7 @@ def read_boolean(variable: str) -> bool:
 
 
 ROOT = Path(__file__).parent
-NATIVE = Path("kvferry/transfer/native")  # through the symlink, because an sdist contains only kvferry/
+NATIVE = Path("kvferry/native")
 NANOBIND = Path(nanobind.include_dir()).parent
 SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
 REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
@@ -64,7 +64,7 @@ def make_extension() -> Extension:
     if SANITIZE:
         flags += [f"-fsanitize={SANITIZE}", "-Wno-tsan", "-fno-omit-frame-pointer", "-g1", "-O1"]
     return Extension(
-        "kvferry.transfer.native._core",
+        "kvferry.native._core",
         sources=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.cpp")),
         depends=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.hpp")),
         include_dirs=[str(NATIVE), str(NANOBIND / "include"), str(NANOBIND / "ext" / "robin_map" / "include")],

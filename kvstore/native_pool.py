@@ -3,10 +3,12 @@
 They do no I/O. Each name is None if the extension is not available.
 """
 
-from kvferry.transfer import native
+from kvferry.native import core
 
-IS_AVAILABLE = native.block_state is not None
-KeyMap = getattr(native.block_state, "KeyMap", None)
-Match = getattr(native.block_state, "Match", None)
-Ranking = getattr(native.block_state, "Ranking", None)
-Table = getattr(native.block_state, "Table", None)
+_pool = getattr(core, "pool", None)
+
+IS_AVAILABLE = _pool is not None
+KeyMap = getattr(_pool, "KeyMap", None)
+Match = getattr(_pool, "Match", None)
+Ranking = getattr(_pool, "Ranking", None)
+Table = getattr(_pool, "Table", None)

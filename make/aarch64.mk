@@ -1,11 +1,11 @@
 PACKAGES.compile-aarch64 := g++-aarch64-linux-gnu
 PACKAGES.test-aarch64 := $(PACKAGES.compile-aarch64) debian-archive-keyring mmdebstrap qemu-user
 ARM := build/aarch64
-ARM_SOURCES := $(wildcard transfer/native/*.cpp transfer/native/*/*.cpp)
-ARM_HEADERS := $(wildcard transfer/native/*.hpp transfer/native/*/*.hpp)
+ARM_SOURCES := $(wildcard kvferry/native/*.cpp kvferry/native/*/*.cpp)
+ARM_HEADERS := $(wildcard kvferry/native/*.hpp kvferry/native/*/*.hpp)
 # The host supplies only the headers of xxHash and libibverbs, which are the same on every architecture.
 ARM_CXX := aarch64-linux-gnu-g++ -std=c++17 -fPIC -fvisibility=hidden -fno-strict-aliasing -Wall -Wextra \
-	-Wno-missing-field-initializers -DKVFERRY_XXHASH=1 -DKVFERRY_VERBS=1 -Itransfer/native -idirafter /usr/include
+	-Wno-missing-field-initializers -DKVFERRY_XXHASH=1 -DKVFERRY_VERBS=1 -Ikvferry/native -idirafter /usr/include
 NANOBIND = $(shell $(BIN)/python -c 'import nanobind; print(nanobind.__path__[0])')
 ARM_PYTHON_FLAGS = $(addprefix -isystem ,$(NANOBIND)/include $(NANOBIND)/ext/robin_map/include $(ARM)/root/usr/include/python3.11) \
 	-idirafter $(ARM)/root/usr/include
@@ -13,7 +13,7 @@ ARM_PYTHON_FLAGS = $(addprefix -isystem ,$(NANOBIND)/include $(NANOBIND)/ext/rob
 .PHONY: compile-aarch64 test-aarch64
 
 # The bindings take most of a build's time, need AArch64's Python, and do not depend on the architecture.
-compile-aarch64: $(patsubst %.cpp,$(ARM)/quick/%.o,$(filter-out transfer/native/bindings/%,$(ARM_SOURCES))) ## cross-compile the native core for AArch64, without its Python bindings
+compile-aarch64: $(patsubst %.cpp,$(ARM)/quick/%.o,$(filter-out kvferry/native/bindings/%,$(ARM_SOURCES))) ## cross-compile the native core for AArch64, without its Python bindings
 
 test-aarch64: $(ARM)/_core.so ## test the native core for AArch64 under qemu-user
 	tests/native/aarch64/run $(ARGS)

@@ -1,8 +1,8 @@
 PACKAGES.fuzz := clang libclang-rt-dev
 FUZZ := build/fuzz
 FUZZ_SECONDS ?= 60
-FUZZ_CXX := clang++ -std=c++17 -O1 -gline-tables-only -Itransfer/native -fsanitize=fuzzer,address,undefined -fno-sanitize-recover=all
-FUZZ_SOURCES := tests/native/fuzz/parsers.cpp $(wildcard $(addprefix transfer/native/,doorbell.cpp endpoint.cpp common/*.cpp shm/*.cpp tcp/*.cpp))
+FUZZ_CXX := clang++ -std=c++17 -O1 -gline-tables-only -Ikvferry/native -fsanitize=fuzzer,address,undefined -fno-sanitize-recover=all
+FUZZ_SOURCES := tests/native/fuzz/parsers.cpp $(wildcard $(addprefix kvferry/native/,doorbell.cpp endpoint.cpp common/*.cpp shm/*.cpp tcp/*.cpp))
 
 .PHONY: fuzz fuzz-parsers fuzz-events fuzz-json
 fuzz: fuzz-parsers fuzz-events fuzz-json ## fuzz the native frame, ring, event and JSON parsers under ASan and UBSan for 3 x FUZZ_SECONDS (60)
@@ -14,15 +14,15 @@ fuzz-parsers fuzz-events fuzz-json: fuzz-%: $(FUZZ)/%
 	$< $<-corpus -max_total_time=$(FUZZ_SECONDS) -max_len=2048 -timeout=20 $(FUZZ_FLAGS) \
 		-artifact_prefix=$<- -print_funcs=0 $(if $(SEED),-seed=$(SEED)) $(ARGS)
 
-$(FUZZ)/events: $(FUZZ)/tests/native/fuzz/events.o $(FUZZ)/transfer/native/relay/events.o
+$(FUZZ)/events: $(FUZZ)/tests/native/fuzz/events.o $(FUZZ)/kvferry/native/relay/events.o
 	$(FUZZ_CXX) $^ -o $@
 
-$(FUZZ)/json: $(FUZZ)/tests/native/fuzz/json.o $(addprefix $(FUZZ)/transfer/native/prompts/,json.o parts.o index.o)
+$(FUZZ)/json: $(FUZZ)/tests/native/fuzz/json.o $(addprefix $(FUZZ)/kvferry/native/prompts/,json.o parts.o index.o)
 	$(FUZZ_CXX) $^ -o $@
 
 $(FUZZ)/parsers: $(FUZZ_SOURCES:%.cpp=$(FUZZ)/%.o)
 	$(FUZZ_CXX) $^ -o $@
 
-$(FUZZ)/%.o: %.cpp $(wildcard transfer/native/*.hpp transfer/native/*/*.hpp) | system-packages
+$(FUZZ)/%.o: %.cpp $(wildcard kvferry/native/*.hpp kvferry/native/*/*.hpp) | system-packages
 	@mkdir -p $(@D)
 	$(FUZZ_CXX) -c $< -o $@

@@ -30,8 +30,8 @@ from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Prot
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
+from kvferry.native.status import EndpointEvent, EventKind, Status
 from kvferry.node import Port, Refusal
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status
 from kvferry.transfer.polling import start_polling
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head, is_prober

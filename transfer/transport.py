@@ -29,9 +29,9 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer.native.status import Status
-from kvferry.transfer.native.status import TrafficNumber as TrafficClass
-from kvferry.transfer.native.status import Verb as Op
+from kvferry.native.status import Status
+from kvferry.native.status import TrafficNumber as TrafficClass
+from kvferry.native.status import Verb as Op
 from kvferry.types import Epoch, GrantId, NodeAddress, Path
 
 __all__ = [

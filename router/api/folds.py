@@ -5,9 +5,9 @@ from __future__ import annotations
 import secrets
 from itertools import count
 
+from kvferry.router import native
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
-from kvferry.transfer import native
 
 __all__ = ["Folds"]
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from kvferry.router import native
 from kvferry.router.misses.causes import Cause
 from kvferry.router.misses.prompts import FIRST_MESSAGE, TOOLS, Options, name_part
-from kvferry.transfer import native
 
 if TYPE_CHECKING:
     from kvferry.router.misses.prompts import Prompt

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from kvferry.router import native
 from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, write
 from kvferry.router.backends.proxy.raw import Raw
-from kvferry.transfer import native
 
 if TYPE_CHECKING:
     Prompt: TypeAlias = native.Prompt

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.keys import BlockKey, Fingerprint, Namespace
-from kvferry.transfer import native
+from kvferry.router import native
 
 __all__ = ["HAS_CORE", "Tokens", "hash_keys", "parse_tokens", "to_tokens"]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry.transfer.native.status import Status
+from kvferry.native.status import Status
 from kvferry.transfer.transport import Batch, Op, Scope
 from tests.transfer import devices
 from tests.transfer.transports.target_rig import PATIENCE, address

@@ -15,7 +15,7 @@ import pytest
 
 from kvferry.errors import CancelledByCallerError, StaleGrantError
 from kvferry.handoff import Grant
-from kvferry.transfer.native.status import Status, Verb
+from kvferry.native.status import Status, Verb
 from kvferry.transfer.native.verbs import VerbsLink
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs.device import Port

@@ -12,8 +12,8 @@ from ipaddress import ip_address
 import numpy as np
 import pytest
 
+from kvferry.native.status import Status, Verb
 from kvferry.transfer import native
-from kvferry.transfer.native.status import Status, Verb
 from kvferry.transfer.native.verbs import connect_verbs
 from kvferry.transfer.verbs.connection import SEND_DEPTH, Adapter, Queue
 from kvferry.transfer.verbs.device import Port

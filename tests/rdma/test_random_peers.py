@@ -13,8 +13,8 @@ import pytest
 
 from kvferry.errors import CancelledByCallerError, StaleGrantError
 from kvferry.handoff import Grant
+from kvferry.native.status import Status
 from kvferry.transfer.grants import GrantState, writable
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.faults import WorkStatus

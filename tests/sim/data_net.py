@@ -23,8 +23,8 @@ from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, PagesReady
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.layout import Layout
+from kvferry.native.status import Status
 from kvferry.node import RailUse
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass

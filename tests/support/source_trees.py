@@ -27,8 +27,9 @@ class Repository:
         for name in _FILES:
             (path / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, path / name)
-        (path / "transfer/native").mkdir(parents=True)
-        (path / "transfer/native/core.hpp").touch()
+        (path / "transfer").mkdir()
+        (path / "kvferry/native").mkdir()
+        (path / "kvferry/native/core.hpp").touch()
         (path / "kvferry/transfer").symlink_to("../transfer")
         self.git("init", "--quiet")
         self.git("config", "uploadpack.allowFilter", "true")
@@ -44,7 +45,7 @@ class Repository:
     def commit(self, code, seconds):
         """Commit a module whose ``CODE`` has this value, ``seconds`` after ``START``."""
         (module := self.path / "transfer/code.py").write_text(f"CODE = {code!r}\n")
-        for path in (module, *(self.path / name for name in _FILES), self.path / "transfer/native/core.hpp"):
+        for path in (module, *(self.path / name for name in _FILES), self.path / "kvferry/native/core.hpp"):
             os.utime(path, (START + seconds,) * 2)
         self.git("add", "--all")
         self.git("commit", "--quiet", "--message=change", GIT_COMMITTER_DATE=f"{START + seconds} +0000")

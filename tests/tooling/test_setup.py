@@ -18,7 +18,7 @@ import pytest
 )
 def test_require_core_setting_makes_a_failed_native_build_fatal(value, status, message, tmp_path, pytestconfig):
     shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
-    native = tmp_path / "kvferry/transfer/native"
+    native = tmp_path / "kvferry/native"
     native.mkdir(parents=True)
     (common := tmp_path / "kvferry/common").mkdir()
     shutil.copy(pytestconfig.rootpath / "kvferry/common/values.py", common)

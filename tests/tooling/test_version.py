@@ -51,7 +51,7 @@ def test_edits_change_the_version_and_build_output_does_not(repository, tmp_path
     version = read_version(tree)
     (tree / "transfer/__pycache__").mkdir()
     (tree / "transfer/__pycache__/code.pyc").touch()
-    (tree / "transfer/native/_core.abi3.so").touch()
+    (tree / "kvferry/native/_core.abi3.so").touch()
     assert read_version(tree) == version
     (tree / "transfer/code.py").write_text("CODE = 'edited'\n")
     assert read_version(tree) != version

@@ -57,7 +57,7 @@ class Ranks:
     def _install_provider(self):
         from kvferry.bench.handoff.noop import NoopProvider
         from kvferry.kvstore.daemon.pools import memory
-        from kvferry.transfer.native import _core
+        from kvferry.native import _core
         from kvferry.transfer.verbs import served
 
         NoopProvider(self.folder).install()

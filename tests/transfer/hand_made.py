@@ -18,8 +18,8 @@ import numpy.typing as npt
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady
+from kvferry.native.status import Status, Verb
 from kvferry.transfer import native
-from kvferry.transfer.native.status import Status, Verb
 from kvferry.transfer.plan import extents
 from kvferry.transfer.protocol.sockets import read_frame_with_descriptors, send_with_descriptors
 from kvferry.transfer.protocol.wire import Frame, Hello, Identity, Refuse, Welcome, encode

@@ -3,21 +3,17 @@
 Both have the same API, which is documented in the ``fallback`` package. They also speak the same protocol, so either can be the
 peer of the other. Read ``fallback/endpoint.py`` first.
 
-In the core, ``endpoint.cpp`` owns the links, which have a folder for each path (``shm``, ``tcp``, ``rdma``) and share ``common``.
-Their work runs as tasks of ``common/reactor.cpp``, on threads that the whole process shares.
-``doorbell.cpp`` is the ring between an engine and its sidecar, ``baselines.cpp`` serves benchmarks, and ``bindings`` is the API.
-``relay`` forwards the router's streams. ``pool`` has the per-block state of the sidecar's pools.
-``prompts`` scans the router's JSON bodies, hashes their tokens and compares them with recent prompts.
+The core's sources are in :mod:`kvferry.native`. There, ``endpoint.cpp`` owns the links, whose work runs as tasks of
+``common/reactor.cpp`` on threads that the whole process shares.
 """
 
 from __future__ import annotations
 
-import importlib
 import operator
 from typing import TYPE_CHECKING, Any
 
-from kvferry.common.options import native_allowed, native_required
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
+from kvferry.native import WHY_MISSING, core
+from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 
 __all__ = [
     "DETAIL",
@@ -31,7 +27,6 @@ __all__ = [
     "Hasher",
     "Link",
     "Polled",
-    "Relay",
     "Status",
     "TrafficNumber",
     "Verb",
@@ -44,7 +39,6 @@ __all__ = [
     "describe_implementation",
     "open_block_window",
     "open_strided_window",
-    "prompts",
     "receive_now",
     "send_now",
 ]
@@ -65,45 +59,29 @@ def describe_implementation(detail: str | None = None) -> str:
 
 
 def _select_implementation() -> tuple[Any, str]:
-    required = native_required()  # The setting is read first, so that an invalid value is rejected even if the core loads.
-    if native_allowed():
-        try:
-            return importlib.import_module("kvferry.transfer.native._core"), "native core"
-        except ImportError as missing:
-            if required:
-                missing.add_note(
-                    "KVFERRY_REQUIRE_CORE forbids the pure-Python fallback. "
-                    "Reinstall kvferry with a C++17 compiler available, or unset the variable."
-                )
-                raise
-            why = f"the native core cannot be loaded: {missing}"
-    else:
-        why = "KVFERRY_NATIVE=off"
+    if core is not None:
+        return core, "native core"
     from kvferry.transfer.native import fallback
 
-    return fallback, f"python twin ({why})"
+    return fallback, f"python twin ({WHY_MISSING})"
 
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import (
+    from kvferry.native._core import (
         BlockPattern,
         BlockRuns,
         Hasher,
         HashWorkers,
         Polled,
-        Relay,
         call_batched,
         copy_and_hash,
         open_block_window,
         open_strided_window,
-        prompts,
         receive_now,
         send_now,
     )
-    from kvferry.transfer.native._core import Prompt as Prompt
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 
-    block_state: object  # A submodule of the C++ extension. Its type stubs are in kvstore/native_pool.pyi.
 else:
     _chosen, DETAIL = _select_implementation()
     Doorbell = _chosen.Doorbell
@@ -120,12 +98,9 @@ else:
     Hasher = getattr(_chosen, "Hasher", None)
     HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)
-    Relay = getattr(_chosen, "Relay", None)
     copy_and_hash = getattr(_chosen, "copy_and_hash", None)
     open_block_window = getattr(_chosen, "open_block_window", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
-    block_state = getattr(_chosen, "pool", None)
-    prompts = getattr(_chosen, "prompts", None)
     receive_now = getattr(_chosen, "receive_now", None)
     send_now = getattr(_chosen, "send_now", None)
     if hasattr(_chosen, "checksums"):

@@ -11,7 +11,7 @@ from kvferry.errors import ConfigError
 from kvferry.transfer import native
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import (
+    from kvferry.native._core import (
         VerbsLink,
         connect_pair,
         connect_verbs,
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     )
 else:
     try:
-        from kvferry.transfer.native._core import (
+        from kvferry.native._core import (
             VerbsLink,
             connect_pair,
             connect_verbs,

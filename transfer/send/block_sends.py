@@ -18,9 +18,9 @@ from kvferry.errors import KvferryError
 from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.keys import Namespace
 from kvferry.layout import Layout
+from kvferry.native.status import Status
 from kvferry.transfer import native
 from kvferry.transfer.integrity.checksummer import RunningChecksums
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans, find_block_geometry, find_overlap
 from kvferry.transfer.send.checksum_sender import ChecksumSender
 from kvferry.transfer.send.frame_size import choose_oversize

@@ -26,8 +26,8 @@ from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, 
 from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
+from kvferry.native.status import Status
 from kvferry.transfer.integrity.checksummer import RunningChecksums
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
 from kvferry.transfer.polling import start_polling
 from kvferry.transfer.send.block_sends import BlockSend, BlockSender

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from kvferry.clock import Clock
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer.native.status import Status
+from kvferry.native.status import Status
 from kvferry.transfer.transport import Batch, Completion, Offsets, Op, Scope
 from kvferry.types import Epoch, GrantId, NodeAddress, Path
 

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.errors import KvferryError
+from kvferry.native.status import Status
 from kvferry.transfer import native
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Completion

@@ -19,7 +19,7 @@ def check_checkout(checkout: Path) -> None:
     what = f"cannot use {checkout} as --baseline"
     if not (checkout / _DRIVERS.parent / "noop.py").is_file():
         raise ConfigError(what, why="it is not a checkout of kvferry that has `bench handoff`")
-    if not any((checkout / "kvferry/transfer/native").glob("_core*.so")):
+    if not any(checkout.glob("*/native/_core*.so")):  # Releases have it under transfer/.
         raise ConfigError(what, why="its native core is not built", hint="Run `python setup.py build_ext --inplace` there.")
 
 

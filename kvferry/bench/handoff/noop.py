@@ -17,7 +17,7 @@ from typing import Any
 
 from kvferry.config import PathPolicy
 from kvferry.kvstore.daemon.pools import memory
-from kvferry.transfer.native import _core
+from kvferry.native import _core
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs import adapters, connection, served
 from kvferry.transfer.verbs.address import QueueAddress

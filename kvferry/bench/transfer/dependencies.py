@@ -24,7 +24,7 @@ def check_dependencies(impl: Impl) -> ConfigError | None:
         case Impl.PERFTEST:
             return check_perftest()
         case Impl.LIMIT | Impl.LIMIT_TWO_THREADS | Impl.MEMCPY:
-            if find_spec("kvferry.transfer.native._core") is not None:
+            if find_spec("kvferry.native._core") is not None:
                 return None
             hint = "Reinstall kvferry with a C++ compiler available, or omit --baseline."
             return ConfigError("--baseline needs the native core, which was not built", hint=hint)

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.transfer import native
+from kvferry import native
 
 __all__ = ["hash_blocks", "shorten_hash"]
 
-_HAS_CORE = native.prompts is not None
+_HAS_CORE = native.hashing is not None
 _MASK = (1 << 64) - 1
 
 
@@ -31,7 +31,7 @@ def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArr
         parent = int.from_bytes(hashlib.blake2b(json.dumps(parent).encode(), digest_size=8).digest(), signed=True)
     packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
     if _HAS_CORE:
-        return native.prompts.chain_hashes(parent, packed, block_size)
+        return native.hashing.chain_hashes(parent, packed, block_size)
     state = parent & _MASK
     hashes = []
     for block in packed[: len(packed) // block_size * block_size].reshape(-1, block_size).tolist():

@@ -17,10 +17,10 @@ from typing import cast
 
 import numpy as np
 
+from kvferry import native
 from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace, block_keys, hash_root
-from kvferry.transfer import native
 
-_HAS_CORE = native.prompts is not None
+_HAS_CORE = native.hashing is not None
 _TOKEN_BYTES = 4
 _MAX_CHUNK_TOKENS = 1024
 _MAX_CHUNK_BLOCKS = 64
@@ -32,7 +32,7 @@ def pack_tokens(tokens: Sequence[int]) -> array[int]:
     """Return a copy of token IDs as an array of uint32, which is cheap to slice, hash and pickle."""
     if isinstance(tokens, array | memoryview) and memoryview(tokens).format in ("i", "I"):
         return array("I", tokens.tobytes())
-    if _HAS_CORE and type(tokens) is list and (packed := native.prompts.pack_tokens(tokens)):
+    if _HAS_CORE and type(tokens) is list and (packed := native.hashing.pack_tokens(tokens)):
         return array("I", packed)
     return array("I", tokens)
 
@@ -88,7 +88,7 @@ def _recall_chunk(parent: bytes, packed: bytes, block_tokens: int) -> tuple[Bloc
 
 
 def _hash_blocks(parent: bytes, packed: bytes, block_tokens: int) -> list[BlockKey]:
-    return cast("list[BlockKey]", native.prompts.chain_keys(parent, np.frombuffer(packed, np.uint32), block_tokens))
+    return cast("list[BlockKey]", native.hashing.chain_keys(parent, np.frombuffer(packed, np.uint32), block_tokens))
 
 
 def _hash_with_extra(parent: bytes, packed: bytes, extra: bytes) -> bytes:

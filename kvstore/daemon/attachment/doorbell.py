@@ -1,6 +1,6 @@
 """Forwards the KV pages that a worker reports as written to their outgoing hand-offs, on a dedicated thread.
 
-The reports arrive through the *doorbell*, a shared-memory ring buffer that ``transfer/native/doorbell.hpp`` describes.
+The reports arrive through the *doorbell*, a shared-memory ring buffer that ``kvferry/native/doorbell.hpp`` describes.
 """
 
 from __future__ import annotations

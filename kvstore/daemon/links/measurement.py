@@ -34,9 +34,9 @@ from kvferry.kvstore.arena import create_arena
 from kvferry.kvstore.daemon.links.port_activity import read_cpu_wait
 from kvferry.kvstore.daemon.links.starvation import Starvation, StarvationMeter
 from kvferry.layout import DType, Layout
+from kvferry.native.status import Status
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.tcp_info import TcpConnections
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions

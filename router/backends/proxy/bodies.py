@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router import native
 from kvferry.router.api import sse
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
 from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
-from kvferry.transfer import native
 
 __all__ = [
     "MAX_PARSED_BYTES",

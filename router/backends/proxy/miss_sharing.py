@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from kvferry.errors import KvferryError
+from kvferry.router import native
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.misses.history import Note, PromptHistory
 from kvferry.router.shared.state import DAY
-from kvferry.transfer import native
 
 if TYPE_CHECKING:
     from kvferry.router.shared.redis_stream import RedisStream

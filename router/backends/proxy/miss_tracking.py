@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
+from kvferry.router import native
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
@@ -29,7 +30,6 @@ from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options,
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
-from kvferry.transfer import native
 from kvferry.types import RequestId
 
 if TYPE_CHECKING:

@@ -19,12 +19,13 @@ from aiohttp import web
 
 from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.trails import RECORD_KEY
+from kvferry.native import WHY_MISSING
+from kvferry.router import native
 from kvferry.router.api.connections import ClientConnection
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Source
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.request.run import Run
-from kvferry.transfer import native
 
 __all__ = ["NATIVE_RELAY", "NativeRelay", "NativeStream"]
 
@@ -64,7 +65,7 @@ class NativeRelay:
         self._threads: list[_Thread] = []
         self._max_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
         if native.Relay is None:
-            log.warning("streams take more CPU time without the native relay: %s", native.describe_implementation())
+            log.warning("streams take more CPU time without the native relay: %s", WHY_MISSING)
 
     def choose_thread(self) -> _Thread:
         """Return the thread for another stream. Raises OSError or RuntimeError if it cannot be started."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.transfer import native
+from kvferry.router import native
 
 __all__ = ["PROMPT_FIELDS", "Raw", "RawReader", "outline", "release"]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("kvferry.transfer.native._core")
+pytest.importorskip("kvferry.native._core")
 
 from kvferry.bench.handoff import report
 from kvferry.bench.handoff.baseline import importing_from

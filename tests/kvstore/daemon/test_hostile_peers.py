@@ -25,8 +25,8 @@ from kvferry.config import PathPolicy
 from kvferry.errors import Reason
 from kvferry.handoff import Grant
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.native.status import Status
 from kvferry.node import Port, Refusal
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import extents
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Identity, Refuse, encode
 from kvferry.types import Epoch, GrantId, OwnerId, Path, Role

@@ -20,7 +20,7 @@ def release(tmp_path_factory):
     if not (folder := os.environ.get("KVFERRY_TEST_RELEASE")):
         folder = tmp_path_factory.mktemp("release") / "tree"
         released.check_out(folder, "4d4d3033")
-        shutil.copy(find_spec("kvferry.transfer.native._core").origin, folder / "transfer/native")
+        shutil.copy(find_spec("kvferry.native._core").origin, folder / "transfer/native")
     return "env", f"PYTHONPATH={folder}"
 
 

@@ -15,7 +15,7 @@ from random import Random
 import httpx
 import pytest
 
-from kvferry.transfer import native
+from kvferry.router import native
 from tests.fakes import https
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import merge

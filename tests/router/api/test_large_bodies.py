@@ -6,6 +6,7 @@ import random
 import pytest
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router import native
 from kvferry.router.api.folds import Folds
 from kvferry.router.api.spliced import Spliced
 from kvferry.router.backends.proxy.bodies import measure_prompt, read, serialize_prompt, splice
@@ -16,7 +17,6 @@ from kvferry.router.backends.sglang.prefill_output import PrefillOutput
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.media_ids import scope_media_ids
 from kvferry.router.backends.vllm.retention import read_retention
-from kvferry.transfer import native
 
 pytestmark = pytest.mark.skipif(not native.prompts, reason="needs the native core")
 

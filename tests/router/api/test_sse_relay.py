@@ -9,7 +9,7 @@ import anthropic
 import openai
 import pytest
 
-from kvferry.transfer import native
+from kvferry.router import native
 from tests.fakes import https, sse
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import merge

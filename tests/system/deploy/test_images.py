@@ -56,7 +56,7 @@ def test_image_runs_as_a_user_without_a_compiler(images, target):
 
 def test_sidecar_has_the_native_core_and_pyverbs(execute):
     script = """
-from kvferry.transfer.native import _core
+from kvferry.native import _core
 from kvferry.transfer.verbs.binding import load
 print(hasattr(_core, "connect_verbs"), load() is not None)
 """

@@ -13,7 +13,7 @@ from kvferry.common import open_files
 from kvferry.config.admin import AdminClientOptions
 from kvferry.errors import UnauthenticatedError
 from kvferry.proto import admin_pb2 as pb
-from kvferry.transfer import native
+from kvferry.router import native
 from tests.fakes import sse
 from tests.fakes.cluster import eventually
 from tests.fakes.streams import CHAT, TOOLS, encode, frame, serve_streams

@@ -68,7 +68,7 @@ def test_engine_side_loads_without_pyverbs_or_libibverbs(installed):
     script = """
 import importlib.metadata, sys
 import kvferry.cli.drain, kvferry.workers.session.attachment, kvferry._released.vllm.endpoint
-from kvferry.transfer.native import _core
+from kvferry.native import _core
 [plugin] = importlib.metadata.entry_points(group="vllm.general_plugins")
 assert callable(plugin.load())
 assert _core.__file__.startswith(sys.prefix) and hasattr(_core, "connect_verbs")

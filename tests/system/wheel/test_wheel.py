@@ -27,7 +27,7 @@ def test_wheel_has_every_module_and_asset(wheel):
                 expected.add(str(path))
     assert sorted(expected - packaged) == []
     [core] = packaged - expected
-    assert core.startswith("kvferry/transfer/native/_core.")
+    assert core.startswith("kvferry/native/_core.")
 
 
 @pytest.mark.extended

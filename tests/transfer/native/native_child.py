@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from kvferry.transfer.native.status import EndpointEvent, Status, Verb
+from kvferry.native.status import EndpointEvent, Status, Verb
 from tests.transfer.native.native_rig import EPOCH, NO_TAG, implementation, mapped, words
 
 

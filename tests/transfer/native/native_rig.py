@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
+from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 
 PATIENCE = 30.0
 """Timeout in seconds for anything that is expected to happen."""
@@ -53,9 +53,9 @@ Memory = tuple[int, int, int, int, int, bool]
 
 def implementation(name: str) -> ModuleType:
     """Import an implementation by name, skipping the test if the core is not built."""
-    module = "fallback" if name == FALLBACK else "_core"
+    module = "kvferry.transfer.native.fallback" if name == FALLBACK else "kvferry.native._core"
     try:
-        return importlib.import_module(f"kvferry.transfer.native.{module}")
+        return importlib.import_module(module)
     except ImportError as missing:
         pytest.skip(f"the native core is not built: {missing}")
 

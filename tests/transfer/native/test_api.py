@@ -20,14 +20,14 @@ from kvferry.transfer.native import fallback
 # Imports kvferry.transfer.native where the core cannot be loaded, as where it was not built, and says what was taken.
 _WITHOUT_CORE = """
 import sys
-sys.modules["kvferry.transfer.native._core"] = None
+sys.modules["kvferry.native._core"] = None
 from kvferry.transfer import native
 print(native.DETAIL)
 """
 # The same where the core was built without a header, and so has no checksums.
 _WITHOUT_CHECKSUM = """
 import sys, types
-core = types.ModuleType("kvferry.transfer.native._core")
+core = types.ModuleType("kvferry.native._core")
 for name in ("Doorbell", "Endpoint", "Link", "copy", "create_doorbell", "create_ring"):
     setattr(core, name, object())
 sys.modules[core.__name__] = core
@@ -83,7 +83,7 @@ def test_native_core_built_without_checksums_uses_those_of_the_python_fallback()
 @pytest.fixture
 def core() -> ModuleType:
     try:
-        return importlib.import_module("kvferry.transfer.native._core")
+        return importlib.import_module("kvferry.native._core")
     except ImportError as missing:
         pytest.skip(f"the native core is not built: {missing}")
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvferry.common.options import native_allowed, native_required
 
-CORE = "kvferry.transfer.native._core"
+CORE = "kvferry.native._core"
 FALLBACK = "kvferry.transfer.native.fallback.endpoint"
 SPELLINGS = [
     *((text, True) for text in ("1", "true", "True", "yes", "Y", "on", "ON", " 1\n")),

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry.native.status import EventKind, Status, Verb
 from kvferry.transfer.native.fallback import target_tcp
-from kvferry.transfer.native.status import EventKind, Status, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.native.native_rig import (
     CORE,
@@ -41,7 +41,7 @@ ROOT = Path(__file__).parents[3]
 _WITHOUT_THREADS = """
 import ctypes
 import numpy as np
-from kvferry.transfer.native.status import Status, Verb
+from kvferry.native.status import Status, Verb
 from tests.transfer.native.native_rig import Pair, Side, fill, implementation
 from tests.transfer.native.test_ends import pages_of
 

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, Verb
+from kvferry.native.status import EndpointEvent, EventKind, Status, Verb
 from tests.transfer.native.native_rig import (
     ACK,
     ANSWER,

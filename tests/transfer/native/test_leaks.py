@@ -9,7 +9,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from kvferry.transfer.native.status import EventKind, Status, Verb
+from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.memory import held_bytes
 from tests.transfer.native.native_rig import Pair, until, words
@@ -50,7 +50,7 @@ def one_batch(pair: Pair, number: int) -> None:
 
 
 def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
-    endpoint = pytest.importorskip("kvferry.transfer.native._core").Endpoint()
+    endpoint = pytest.importorskip("kvferry.native._core").Endpoint()
     before = descriptors()
     links = [endpoint.connect_tcp() for _ in range(100)]
     for link in links:

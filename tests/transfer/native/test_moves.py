@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
+from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.native.native_rig import EPOCH, Pair, Words, fill, words
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvferry.transfer.native.status import EventKind, Status, Verb
+from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.memory import held_bytes
 from tests.transfer.native.native_rig import EPOCH, PATIENCE, Pair, Side, fill, until, words

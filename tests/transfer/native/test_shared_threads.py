@@ -11,13 +11,13 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
+from kvferry.native.status import Status
 from kvferry.transfer import native
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.polling import start_polling
 from tests.transfer.hand_made import COMMAND, MAGIC
 from tests.transfer.native.native_rig import tcp_sockets
 
-core = pytest.importorskip("kvferry.transfer.native._core")
+core = pytest.importorskip("kvferry.native._core")
 
 NUM_PEERS = 40
 SHARE_BYTES = 4096

@@ -7,10 +7,10 @@ from random import Random
 import numpy as np
 import pytest
 
-from kvferry.transfer.native.status import EventKind, Status, Verb
+from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.native.native_rig import EPOCH, NO_TAG, words
 
-core = pytest.importorskip("kvferry.transfer.native._core")
+core = pytest.importorskip("kvferry.native._core")
 
 
 @pytest.fixture(params=["core"])

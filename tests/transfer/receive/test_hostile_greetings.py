@@ -28,10 +28,10 @@ from kvferry.errors import (
     VersionMismatchError,
 )
 from kvferry.handoff import PagesReady
+from kvferry.native.status import Status
 from kvferry.node import Port, RefusalCount
 from kvferry.transfer import native, receiver
 from kvferry.transfer.grants import GrantState, writable
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, Refuse, Welcome, encode
 from kvferry.types import Epoch, GrantId, Path, Verify
 from tests.transfer.hand_made import WHOLE, Writer, eventually, landed, refused, works

@@ -21,8 +21,8 @@ from kvferry.errors import (
     Reason,
 )
 from kvferry.handoff import PagesReady
+from kvferry.native.status import Status
 from kvferry.transfer.grants import GrantState, writable
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import extents
 from kvferry.transfer.protocol.wire import Fail, Identity, Refuse, encode
 from kvferry.types import Epoch, GrantId, Path

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.handoff import Grant, PagesReady
+from kvferry.native.status import EndpointEvent, EventKind
 from kvferry.transfer import native
-from kvferry.transfer.native.status import EndpointEvent, EventKind
 from kvferry.transfer.receive.windows import WindowOpener
 from kvferry.transfer.receiver import _TAG, _merge_writes
 from tests.transfer.layouts import byte_offsets, sides

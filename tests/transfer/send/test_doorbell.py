@@ -30,7 +30,7 @@ TAIL = 128
 def _implementations() -> dict[str, Any]:
     found: dict[str, Any] = {"fallback": fallback}
     with contextlib.suppress(ImportError):
-        found["core"] = importlib.import_module("kvferry.transfer.native._core")
+        found["core"] = importlib.import_module("kvferry.native._core")
     return found
 
 

@@ -27,8 +27,8 @@ from kvferry.errors import (
     StaleGrantError,
 )
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
+from kvferry.native.status import Status
 from kvferry.transfer import engine as engine_module
-from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.sockets import (
     close_all,
     discard,

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvferry.errors import KvferryError, Stage, Where
-from kvferry.transfer.native.status import Status
+from kvferry.native.status import Status
 from kvferry.transfer.protocol.wire import Fail, encode
 from kvferry.transfer.transport import Batch, Op, Scope, TrafficClass, error_of
 from kvferry.types import Epoch, GrantId, Path

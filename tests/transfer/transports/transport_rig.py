@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from kvferry.clock import ManualClock, SystemClock
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer.native.status import Status
+from kvferry.native.status import Status
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, decode, decode_head
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Completion, Transport, TransportLink

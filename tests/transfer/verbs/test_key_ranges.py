@@ -13,7 +13,7 @@ MLX5_MAX_BIND = 2 * GIB
 
 
 def plan(offsets, length, max_count):
-    from kvferry.transfer.native._core import plan_key_ranges
+    from kvferry.native._core import plan_key_ranges
 
     ranges = np.array(plan_key_ranges(np.array(offsets, np.uint64), np.full(len(offsets), length, np.uint64), max_count))
     assert len(ranges) <= max_count

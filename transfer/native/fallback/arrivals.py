@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.frames import Command, MalformedError
 from kvferry.transfer.native.fallback.ring import OP_SLOTS
-from kvferry.transfer.native.status import Status
 
 __all__ = ["Arrivals"]
 

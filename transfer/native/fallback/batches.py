@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvferry.native.status import Status, TrafficNumber, Verb
 from kvferry.transfer.native.fallback.copying import Words
 from kvferry.transfer.native.fallback.frames import SLICE_BYTES, SLICE_EXTENTS, MalformedError
 from kvferry.transfer.native.fallback.memory import Region
 from kvferry.transfer.native.fallback.ring import OP_SLOTS
-from kvferry.transfer.native.status import Status, TrafficNumber, Verb
 
 __all__ = ["Batch", "Batches", "Completion", "Job", "overlap"]
 

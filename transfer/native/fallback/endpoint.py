@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from kvferry.native.status import EndpointEvent, Status
 from kvferry.transfer.native.fallback.copying import Bytes, Offsets, words
 from kvferry.transfer.native.fallback.hub import Hub
 from kvferry.transfer.native.fallback.link import Link
@@ -15,7 +16,6 @@ from kvferry.transfer.native.fallback.link_tcp import TcpLink
 from kvferry.transfer.native.fallback.memory import PeerMemory, Region
 from kvferry.transfer.native.fallback.target_shm import ServedShm
 from kvferry.transfer.native.fallback.target_tcp import ServedTcp
-from kvferry.transfer.native.status import EndpointEvent, Status
 
 __all__ = ["Endpoint", "PeerMemory"]
 

@@ -17,7 +17,7 @@ import struct
 from dataclasses import dataclass
 from enum import IntEnum
 
-from kvferry.transfer.native.status import Status
+from kvferry.native.status import Status
 
 __all__ = [
     "COMMAND_BYTES",

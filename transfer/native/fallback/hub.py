@@ -16,10 +16,10 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from kvferry.native.status import EndpointEvent, EventKind, Status
 from kvferry.transfer.native.fallback.frames import NO_TAG
 from kvferry.transfer.native.fallback.memory import Region
 from kvferry.transfer.native.fallback.windows import Windows
-from kvferry.transfer.native.status import EndpointEvent, EventKind, Status
 
 __all__ = ["FairLock", "Hub", "Member", "event"]
 

@@ -8,11 +8,11 @@ from abc import ABC, abstractmethod
 
 import numpy as np
 
+from kvferry.native.status import Status, TrafficNumber, Verb
 from kvferry.transfer.native.fallback.batches import Batch, Batches, Completion, overlap
 from kvferry.transfer.native.fallback.copying import Offsets, Words, hold, words
 from kvferry.transfer.native.fallback.frames import MAX_NOTE_BYTES, TAG_BYTES
 from kvferry.transfer.native.fallback.hub import Hub
-from kvferry.transfer.native.status import Status, TrafficNumber, Verb
 
 __all__ = ["Link"]
 

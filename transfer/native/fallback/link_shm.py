@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from kvferry.native.status import Status, Verb
 from kvferry.transfer.native.fallback.batches import Batch, Job
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.frames import Command, Kind, MalformedError
@@ -19,7 +20,6 @@ from kvferry.transfer.native.fallback.memory import PeerMemory, SourceLostError,
 from kvferry.transfer.native.fallback.ring import AnswerReader, CommandWriter, Ring, RingEvent
 from kvferry.transfer.native.fallback.streams import take_over
 from kvferry.transfer.native.fallback.target_shm import hung_up
-from kvferry.transfer.native.status import Status, Verb
 
 __all__ = ["ShmLink"]
 

@@ -10,6 +10,7 @@ from collections import deque
 
 import numpy as np
 
+from kvferry.native.status import Status, Verb
 from kvferry.transfer.native.fallback.batches import Batch, Job
 from kvferry.transfer.native.fallback.copying import Words
 from kvferry.transfer.native.fallback.frames import (
@@ -25,7 +26,6 @@ from kvferry.transfer.native.fallback.hub import Hub
 from kvferry.transfer.native.fallback.link import Link
 from kvferry.transfer.native.fallback.memory import region_views
 from kvferry.transfer.native.fallback.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
-from kvferry.transfer.native.status import Status, Verb
 
 __all__ = ["TcpLink"]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from kvferry.native.status import EventKind, Status
 from kvferry.transfer.native.fallback.arrivals import Arrivals
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.frames import Command, MalformedError
 from kvferry.transfer.native.fallback.hub import Hub, event
 from kvferry.transfer.native.fallback.windows import Window
-from kvferry.transfer.native.status import EventKind, Status
 
 __all__ = ["ServedLink", "columns"]
 

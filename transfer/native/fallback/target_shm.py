@@ -7,6 +7,7 @@ import select
 import socket
 from collections.abc import Callable, Sequence
 
+from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.frames import Answer, Command, Kind, MalformedError
 from kvferry.transfer.native.fallback.hub import Hub
@@ -15,7 +16,6 @@ from kvferry.transfer.native.fallback.ring import AnswerWriter, CommandReader, R
 from kvferry.transfer.native.fallback.streams import take_over
 from kvferry.transfer.native.fallback.target_link import ServedLink, columns
 from kvferry.transfer.native.fallback.windows import Window
-from kvferry.transfer.native.status import Status
 
 __all__ = ["ServedShm", "hung_up"]
 

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
 
+from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.frames import (
     COMMAND_BYTES,
@@ -26,7 +27,6 @@ from kvferry.transfer.native.fallback.memory import Region, region_views
 from kvferry.transfer.native.fallback.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
 from kvferry.transfer.native.fallback.target_link import ServedLink, columns
 from kvferry.transfer.native.fallback.windows import Window
-from kvferry.transfer.native.status import Status
 
 __all__ = ["ServedTcp"]
 

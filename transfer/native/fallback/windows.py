@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.memory import Region
-from kvferry.transfer.native.status import Status
 
 __all__ = ["ByteSet", "Window", "Windows"]
 

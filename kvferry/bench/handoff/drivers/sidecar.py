@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import signal
 import threading
@@ -15,7 +16,9 @@ from kvferry.bench.handoff.drivers.meter import Meter, Usage
 from kvferry.bench.handoff.noop import NoopProvider
 from kvferry.bench.transfer.child import report_failures
 from kvferry.config import DaemonConfig
-from kvferry.transfer.native import _core
+
+# This driver also runs on the trees of releases (--baseline), so it uses the name that the core has in all of them.
+_core = importlib.import_module("kvferry.transfer.native._core")
 
 try:
     from kvferry.common.options import parse

@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import numpy as np
 import numpy.typing as npt
 
-import kvferry.transfer.native._core as _core
+import kvferry.native._core as _core
 from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
 from kvferry.bench.transfer.workload import Offsets, Op, Pages
 

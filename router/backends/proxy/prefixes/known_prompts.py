@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.router import native
 from kvferry.router.request.tokens import Tokens
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.recent import RecentHashes
-from kvferry.transfer import native
 
 __all__ = ["KnownPrompt", "KnownPrompts", "Prompt", "cut_excerpts", "replace_end"]
 

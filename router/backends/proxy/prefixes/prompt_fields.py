@@ -8,10 +8,10 @@ from typing import Any
 
 from xxhash import xxh3_128_digest
 
+from kvferry.router import native
 from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, splice
 from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.misses.prompts import OPTION_FIELDS
-from kvferry.transfer import native
 
 CONTENT_FIELDS = {
     "/v1/completions": "prompt",

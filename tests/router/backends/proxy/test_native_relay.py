@@ -16,7 +16,7 @@ from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
 from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
-from kvferry.transfer.native import Relay
+from kvferry.router.native import Relay
 from tests.fakes import sse
 
 pytestmark = pytest.mark.skipif(Relay is None, reason="the native core is not in use")

@@ -13,8 +13,8 @@ import weakref
 import pytest
 from aiohttp import web
 
+from kvferry.router import native
 from kvferry.router.backends.proxy.native import NATIVE_RELAY
-from kvferry.transfer import native
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.failover import merge

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kvferry.transfer import native
+from kvferry.router import native
 from tests.fakes import https, sse
 from tests.fakes.failover import merge
 from tests.fakes.streams import CHAT, DONE, TOOLS, frame, serve_streams

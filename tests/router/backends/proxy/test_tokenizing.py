@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 
 from kvferry.keys import Fingerprint, block_keys
+from kvferry.router import native
 from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.request.tokens import hash_keys, parse_tokens, to_tokens
-from kvferry.transfer import native
 
 needs_core = pytest.mark.skipif(not native.prompts, reason="needs the native core")
 

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.arrivals import Arrivals
 from kvferry.transfer.native.fallback.frames import Command, Kind, MalformedError
 from kvferry.transfer.native.fallback.windows import ByteSet
-from kvferry.transfer.native.status import Status
 
 EXTENTS = st.lists(st.tuples(st.integers(0, 60), st.integers(0, 20)), max_size=8)
 

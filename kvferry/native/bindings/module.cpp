@@ -1,11 +1,14 @@
-// Python bindings for kvferry.transfer.native._core. The API is documented in kvferry.transfer.native.fallback.
+// Python bindings for kvferry.native._core. The API is documented in kvferry.transfer.native.fallback.
 #include "bindings/support.hpp"
 
 using namespace kvferry::bindings;
 
 NB_MODULE(_core, m) {
     nb::set_leak_warnings(false);
-    nb::module_ status = nb::module_::import_("kvferry.transfer.native.status");
+    // A relative import, so that tests can also load this library in the trees of releases, where the package has another name.
+    const auto name = nb::cast<std::string>(m.attr("__name__"));
+    const std::string package = name.substr(0, name.rfind('.'));
+    nb::module_ status = nb::module_::import_((package + ".status").c_str());
     python_types = new PythonTypes;
     for (size_t i = 0; i < python_types->statuses.size(); ++i) python_types->statuses[i] = status.attr("Status")(i);
     python_types->event = status.attr("Event");

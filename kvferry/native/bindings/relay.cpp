@@ -1,4 +1,4 @@
-// Binds the router's stream relay. It has no fallback; the API is documented in _core.pyi.
+// Binds the router's stream relay. It has no fallback; the API is documented in router/native.pyi.
 #include "relay/relay.hpp"
 
 #include "bindings/support.hpp"

@@ -1,4 +1,4 @@
-// Result codes for batches, slices and calls. The values match kvferry.transfer.native.status.
+// Result codes for batches, slices and calls. The values match kvferry.native.status.
 #pragma once
 #include <cstdint>
 
