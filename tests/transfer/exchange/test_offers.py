@@ -13,9 +13,14 @@ from kvferry.types import DevicePath
 from tests.kvstore.daemon.handoff.test_outgoing import GRANT, LAYOUT, REPORT, TICKET
 
 
-def open_table(key):
+def make_ticket(name):
+    grant = Grant(GRANT.grant, GRANT.epoch, name, (0,), tokens=LAYOUT.block_tokens, cached_tokens=0)
+    return Ticket(grant, TICKET.target, TICKET.endpoint, LAYOUT, TICKET.fingerprint)
+
+
+def open_table(key, **terms):
     table = OfferTable(TICKET.target, LAYOUT, 0)
-    table.handle(m.Offer(key, "prompt", (1,)), 0)
+    table.handle(m.Offer(key, "prompt", (1,), **terms), 0)
     table.handle(m.Pages(key, 0, 1, m.PageState.READY, (0,)), 0)
     return table
 
@@ -46,11 +51,9 @@ def test_the_smallest_missing_share_keeps_a_handoff_open():
 def test_a_probe_is_hidden_from_the_rank_and_leaves_its_offers_alone(key, error):
     table = open_table(key)
     table.handle(m.Exposed(token=7, paths=(DevicePath.RDMA,), spare=3), 0)
-    grant = Grant(GRANT.grant, GRANT.epoch, "probe", (0,), tokens=LAYOUT.block_tokens, cached_tokens=0)
-    ticket = Ticket(grant, TICKET.target, TICKET.endpoint, LAYOUT, TICKET.fingerprint)
     request = m.Request("probe", block_tokens=LAYOUT.block_tokens, num_blocks=1, path=DevicePath.RDMA, is_probe=True)
 
-    [push] = table.handle(Send(1, request, ticket), 0)
+    [push] = table.handle(Send(1, request, make_ticket("probe")), 0)
     assert push.is_probe
     assert push.blocks == [3]
     [released] = table.handle(m.Withdraw(key), 0)
@@ -58,4 +61,16 @@ def test_a_probe_is_hidden_from_the_rank_and_leaves_its_offers_alone(key, error)
     [response] = table.handle(PushEnded(1, REPORT, error), 0)
     assert isinstance(response, Respond)
     assert response.answer.error is error
+    assert table.is_empty
+
+
+def test_the_response_that_completes_a_handoff_waits_for_its_metadata():
+    table = open_table(key=1, awaits_metadata=True)
+    for reader in range(3):
+        request = m.Request("prompt", block_tokens=LAYOUT.block_tokens, num_blocks=1, reader=reader, num_readers=3)
+        table.handle(Send(reader, request, make_ticket("prompt")), 0)
+    assert [len(table.handle(PushEnded(reader, REPORT, None), 0)) for reader in range(3)] == [1, 1, 0]
+
+    response, *_ = table.handle(m.Pages(1, 0, 1, m.PageState.READY, (0,), metadata=b"token"), 0)
+    assert response.answer.metadata == b"token"
     assert table.is_empty
